@@ -26,6 +26,9 @@ use weft_state::{BandPage, ClusterMap, ClusterState, Command};
 use self::judge::Judge;
 use crate::envelope::{self, Kind};
 use crate::raft::TypeConfig;
+use crate::raft::messages::{
+    self, AppendReply, AppendRequest, SnapshotHead, SnapshotReply, TransferReply, TransferRequest, VoteReply,
+};
 use crate::raft::types::{SnapshotMeta, Vote};
 use crate::wire::{Answer, Proposed, Query, SecurityRequest};
 
@@ -75,7 +78,11 @@ pub fn envelope(kind: u8, bytes: &[u8], sealed: bool) {
                 assert!(maps.advance(delta).is_err() || maps.current().version == version);
             }
         }
-        9 => judge.judge::<AppendEntriesRequest<TypeConfig>>(Kind::RAFT),
+        9 => {
+            if let Some(request) = judge.open::<AppendRequest>(Kind::RAFT) {
+                let _ = AppendEntriesRequest::<TypeConfig>::try_from(request);
+            }
+        }
         11 => {
             if let Some(report) = judge.open(Kind::REPORT) {
                 STATE.with(|state| healing::use_report(state, report));
@@ -86,8 +93,15 @@ pub fn envelope(kind: u8, bytes: &[u8], sealed: bool) {
             judge.judge::<weft_state::events::Head>(Kind::PART);
         }
         _ => {
-            judge.judge::<VoteRequest<TypeConfig>>(Kind::RAFT);
-            judge.judge::<(Vote, SnapshotMeta)>(Kind::RAFT);
+            judge.judge::<AppendReply>(Kind::RAFT);
+            judge.judge::<messages::VoteRequest>(Kind::RAFT);
+            judge.judge::<VoteReply>(Kind::RAFT);
+            judge.judge::<TransferRequest>(Kind::RAFT);
+            judge.judge::<TransferReply>(Kind::RAFT);
+            judge.judge::<SnapshotReply>(Kind::RAFT);
+            if let Some(head) = judge.open::<SnapshotHead>(Kind::RAFT) {
+                let _ = head.into_meta();
+            }
         }
     }
 }
@@ -312,10 +326,10 @@ pub fn envelope_seeds() -> Vec<(u8, Vec<u8>)> {
         entries: Vec::new(),
         leader_commit: None,
     };
-    seeds.push((9, envelope::seal(Kind::RAFT, &append)));
-    seeds.push((
-        10,
-        envelope::seal(Kind::RAFT, &VoteRequest::<TypeConfig>::new(Vote::new(3, 1), None)),
-    ));
+    seeds.push((9, envelope::seal(Kind::RAFT, &AppendRequest::from(append))));
+    let vote = messages::VoteRequest::from(VoteRequest::<TypeConfig>::new(Vote::new(3, 1), None));
+    seeds.push((10, envelope::seal(Kind::RAFT, &vote)));
+    let head = SnapshotHead::new(Vote::new(3, 1), &SnapshotMeta::default());
+    seeds.push((10, envelope::seal(Kind::RAFT, &head)));
     seeds
 }

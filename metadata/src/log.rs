@@ -139,12 +139,6 @@ impl LogStore {
         self.cache().head.purged
     }
 
-    /// The established leader that the saved vote names, if any.
-    pub(crate) fn leader(&self) -> Option<u64> {
-        let vote = self.cache().head.vote?;
-        vote.committed.then_some(vote.leader_id.node_id)
-    }
-
     fn cache(&self) -> MutexGuard<'_, Cache> {
         // Nothing panics while it holds the lock, and the cache is consistent between any two statements.
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)

@@ -1,7 +1,9 @@
 //! The types that openraft is told to use.
 
+#[cfg(test)]
+pub(crate) mod golden;
+pub(crate) mod messages;
 pub(crate) mod pacing;
-pub(crate) mod runtime;
 
 use std::fmt;
 
@@ -35,7 +37,6 @@ openraft::declare_raft_types!(
         R = Reply,
         NodeId = u64,
         Node = openraft::BasicNode,
-        AsyncRuntime = runtime::Runtime,
 );
 
 /// openraft's names, with our configuration.
@@ -44,7 +45,9 @@ pub(crate) mod types {
     use openraft::type_config::alias;
 
     pub(crate) type Entry = alias::EntryOf<TypeConfig>;
+    pub(crate) type LeaderId = alias::LeaderIdOf<TypeConfig>;
     pub(crate) type LogId = alias::LogIdOf<TypeConfig>;
+    pub(crate) type Membership = openraft::Membership<u64, openraft::BasicNode>;
     pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
     pub(crate) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
     pub(crate) type Vote = alias::VoteOf<TypeConfig>;

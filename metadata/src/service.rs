@@ -5,7 +5,7 @@
 //!
 //! - `grpc`: what clients call; `network`: what members call;
 //! - `admission`: whether this member may take part; `addresses`: where members that have moved are;
-//! - `driver`: the leader's duties; `membership`: who votes; `ticks`: when openraft's timer runs;
+//! - `driver`: the leader's duties; `membership`: who votes; `idle`: when openraft's election timer runs;
 //! - `reports`: what agents tell the leader; `policies`: what it decides from that;
 //! - `issuer`, `security`: certificates; `rights`: what each caller may propose and read.
 //!
@@ -18,6 +18,7 @@ mod admission;
 mod driver;
 mod follower;
 mod grpc;
+mod idle;
 mod issuer;
 mod membership;
 mod monitor;
@@ -27,7 +28,6 @@ mod reports;
 mod rights;
 mod rounds;
 mod security;
-mod ticks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -126,7 +126,6 @@ pub struct Timing {
 impl Default for Timing {
     fn default() -> Self {
         Self {
-            // openraft's ticks, at which an election can start, are 13/64 of this apart: 26 ms.
             heartbeat: Duration::from_millis(128),
             // Together a silence of 400 to 500 ms: a heartbeat may be 270 ms late or two of them lost, and an unplanned
             // failover has more than 1.4 of its two seconds for the lease, the fence and the scan.
@@ -175,7 +174,6 @@ pub struct MetadataService {
     greeter: admission::Greeter,
     events: mpsc::UnboundedSender<driver::Event>,
     rounds: rounds::Rounds,
-    contact: watch::Sender<ticks::LeaderContact>,
     reports: Arc<reports::ReportStore>,
     guide: Arc<OnceLock<MetadataClient>>,
     tasks: Vec<JoinHandle<()>>,
@@ -229,10 +227,6 @@ impl MetadataService {
             },
             _ => ServiceError::Storage(error),
         })?;
-        if log.leader().is_some_and(|leader| leader != member) {
-            let end = std::time::Instant::now() + timing.election_max;
-            log.pacing().lock().restore_lease(end);
-        }
         let shared = machine.shared();
         let reader = log.clone();
         let own = Own {
@@ -261,6 +255,7 @@ impl MetadataService {
         let reports = Arc::<reports::ReportStore>::default();
         let driver = driver::Driver {
             raft: raft.clone(),
+            role_changes: idle::start(raft.clone(), network.gate.watch()),
             shared: Arc::clone(&shared),
             events: events.clone(),
             rounds,
@@ -272,11 +267,9 @@ impl MetadataService {
         let guide = Arc::default();
         let greeter = admission::Greeter::new(raft.clone(), network.clone(), Arc::clone(&guide), files);
         if control_address.is_none() {
-            greeter.admit(None);
+            network.gate.admit(None);
         }
-        let (contact, contacts) = watch::channel(ticks::LeaderContact::default());
         let tasks = vec![
-            tokio::spawn(ticks::run(raft.clone(), contacts, timing)),
             tokio::spawn(greeter.clone().run(control_address, log_end)),
             tokio::spawn(driver.clone().run(received)),
             tokio::spawn(driver.clone().run_policies()),
@@ -290,7 +283,6 @@ impl MetadataService {
             greeter,
             events,
             rounds,
-            contact,
             reports,
             guide,
             tasks,
@@ -307,7 +299,7 @@ impl MetadataService {
     }
 
     async fn begin(&self, cluster: Cluster, first: NewNode) -> Result<NodeId, ServiceError> {
-        self.greeter.admit(None);
+        self.network.gate.admit(None);
         let this = *self.raft.node_id();
         let member = BasicNode {
             addr: first.control_address.clone(),
@@ -368,7 +360,6 @@ impl MetadataService {
         let members = RaftServer::new(RaftService {
             raft: self.raft.clone(),
             network: self.network.clone(),
-            contact: self.contact.clone(),
         })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -468,20 +459,32 @@ impl MetadataService {
         metrics.current_leader == Some(metrics.id)
     }
 
-    /// If this member leads, passes the leadership to the voter among `eligible` that has the most of the log. Returns
-    /// the new leader, or `None` if this member did not lead, no voter is eligible, or no successor was elected in time.
-    pub fn transfer_leadership(&self, eligible: BTreeSet<NodeId>) -> BoxFuture<'_, Option<NodeId>> {
-        async move {
-            let successor = successor(&self.raft, &eligible)?;
-            self.raft.trigger().transfer_leader(successor).await.ok()?;
-            let wait = self.raft.wait(Some(TRANSFER_TIMEOUT));
-            let elected = wait.metrics(
-                |now| now.current_leader.is_some_and(|leader| leader != now.id),
-                "another leader",
-            );
-            elected.await.ok()?.current_leader.map(node_of)
-        }
-        .boxed()
+    /// If this member leads, passes the leadership to the voter among `eligible` that has the most of the log, or to the
+    /// next voter if that transfer fails. Returns the new leader, or `None` if this member did not lead, no eligible voter
+    /// is left, or no successor was elected in time.
+    pub fn transfer_leadership(&self, mut eligible: BTreeSet<NodeId>) -> BoxFuture<'_, Option<NodeId>> {
+        let transfer = async move {
+            loop {
+                let successor = successor(&self.raft, &eligible)?;
+                let term = self.raft.metrics().borrow_watched().current_term;
+                self.raft.trigger().transfer_leader(successor).await.ok()?;
+                let wait = self.raft.wait(None);
+                // After a failed transfer this member campaigns, and may win a later term.
+                let elected = wait.metrics(
+                    |now| {
+                        now.current_leader
+                            .is_some_and(|leader| leader != now.id || now.current_term > term)
+                    },
+                    "an election",
+                );
+                let leader = elected.await.ok()?.current_leader?;
+                if leader != *self.raft.node_id() {
+                    return Some(node_of(leader));
+                }
+                eligible.remove(&node_of(successor));
+            }
+        };
+        async { tokio::time::timeout(TRANSFER_TIMEOUT, transfer).await.ok()? }.boxed()
     }
 
     /// Stops the member. Its files are closed when this and every service of it are gone.
@@ -558,10 +561,9 @@ fn raft_config(timing: Timing) -> Result<openraft::Config, ServiceError> {
         replication_lag_threshold: timing.snapshot_entries * 2,
         // A member that was cut off must not depose a leader that works, when it comes back.
         enable_pre_vote: Some(true),
-        // Until the member is admitted.
+        // `idle` enables elections once the member is admitted.
         enable_elect: false,
-        // A leader that was restored from an older copy would resume its term, and write other entries under log IDs
-        // that it has used before.
+        // A restarted leader would campaign at once: before its admission, and without a pre-vote.
         enable_leader_restore: Some(false),
         // A follower that has lost entries and does not notice, such as one of an older release, catches up again.
         // Otherwise its replication would be stuck until the next election.

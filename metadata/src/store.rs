@@ -144,8 +144,8 @@ impl StateMachine {
         })
     }
 
-    /// Checks that the state or the snapshot includes every purged entry. openraft checks this only if it has entries to
-    /// replay; 0.10.2 always does, in `StorageHelper::get_initial_state`.
+    /// Checks that the state or the snapshot includes every purged entry. openraft would refuse to start too, but its
+    /// error does not tell damage from a failed read, so the operator would get no advice.
     pub(crate) fn check_covers(&self, purged: Option<LogId>) -> io::Result<()> {
         let applied = self.shared.write(|inner| inner.applied.last);
         if applied.max(self.snapshots.last_log_id()) < purged {
@@ -434,6 +434,34 @@ mod tests {
             .await
             .unwrap_err();
         assert!(error.to_string().contains("install the release"), "{error}");
+    }
+
+    /// [`Applied`] embeds openraft's types, so a new version of the library could change its bytes.
+    #[test]
+    fn applied_position_has_the_bytes_of_the_released_versions() {
+        use crate::raft::golden::{self, assert_body, cbor};
+
+        let applied = Applied {
+            last: Some(golden::log_id(9)),
+            membership: golden::stored_membership(),
+        };
+        let expected = cbor![
+            b"\xa2\x64last",
+            golden::log_id_cbor(9),
+            b"\x6amembership",
+            golden::stored_membership_cbor()
+        ];
+        let part = envelope::seal(Kind::PART, &applied);
+        assert_body(&part, &expected);
+        assert_eq!(envelope::open::<Applied>(Kind::PART, &part).unwrap(), applied);
+        assert_body(
+            &envelope::seal(Kind::PART, &Applied::default()),
+            b"\xa2\x64last\xf6\x6amembership\xa2\x66log_id\xf6\x6amembership\xa2\x67configs\x80\x65nodes\xa0",
+        );
+        let state = ClusterState::default();
+        let snapshot = envelope::seal(Kind::SNAPSHOT, &SnapshotBody { applied, state });
+        let start = cbor![b"\xa2\x67applied", expected, b"\x65state"];
+        assert_body(&snapshot[..24 + start.len()], &start);
     }
 
     #[test]

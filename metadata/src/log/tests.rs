@@ -440,3 +440,56 @@ fn a_record_of_a_later_version_is_refused_and_not_erased() {
         assert_eq!(std::fs::read(&path).unwrap(), segment);
     }
 }
+
+/// The records embed openraft's types, so a new version of the library could change their bytes.
+#[tokio::test]
+async fn records_have_the_bytes_of_the_released_versions() {
+    use crate::raft::golden::{self, NULL, cbor, entries_cbor, leader_vote, leader_vote_cbor, log_id_cbor};
+
+    let directory = tempfile::tempdir().unwrap();
+    let mut log = LogStore::open(directory.path(), super::SEGMENT_BYTES).unwrap();
+    log.save_vote(&golden::candidate_vote()).await.unwrap();
+    log.save_vote(&leader_vote()).await.unwrap();
+    log.truncate_after(None).await.unwrap();
+    log.blocking_append(golden::entries()).await.unwrap();
+    log.save_committed(Some(golden::log_id(2))).await.unwrap();
+    log.truncate_after(Some(golden::log_id(3))).await.unwrap();
+    log.purge(golden::log_id(0)).await.unwrap();
+    let head = |vote: &[u8], committed: &[u8], purged: &[u8]| {
+        cbor![
+            b"\xa3\x64vote",
+            vote,
+            b"\x69committed",
+            committed,
+            b"\x66purged",
+            purged
+        ]
+    };
+    let [blank, command, membership] = entries_cbor();
+    let expected = [
+        (1, head(NULL, NULL, NULL)),
+        (2, golden::CANDIDATE_VOTE.to_vec()),
+        (2, leader_vote_cbor()),
+        (5, NULL.to_vec()),
+        (4, blank),
+        (4, command),
+        (4, membership),
+        (3, log_id_cbor(2)),
+        (5, log_id_cbor(3)),
+        (6, log_id_cbor(0)),
+    ];
+    let copy = crash(directory.path());
+    let mut found = Vec::new();
+    Wal::open(copy.path(), super::SEGMENT_BYTES, |kind, body| {
+        found.push((kind.0, body.to_vec()));
+        Ok(0)
+    })
+    .unwrap();
+    assert_eq!(found, expected);
+    let mut reopened = LogStore::open(copy.path(), super::SEGMENT_BYTES).unwrap();
+    assert_eq!(reopened.try_get_log_entries(..).await.unwrap(), golden::entries());
+    assert_eq!(
+        super::encode(&reopened.cache().head),
+        head(&leader_vote_cbor(), &log_id_cbor(2), &log_id_cbor(0))
+    );
+}

@@ -23,6 +23,8 @@ const STALL_MIN: Duration = Duration::from_millis(400);
 const STALL_MAX: Duration = Duration::from_secs(2);
 /// How long a stall counts. Guessed.
 const STALL_MEMORY: Duration = Duration::from_secs(30);
+/// How long a leader leaves the election to a successor that has accepted a transfer. Guessed: a slow sync.
+const SUCCESSOR_TIME: Duration = Duration::from_secs(4);
 /// Leaders whose last message is remembered. A stalled leader's next message may arrive after it was replaced.
 const LEADERS_MAX: usize = 4;
 
@@ -43,8 +45,8 @@ pub(crate) struct Pacing {
     vote: Option<Vote>,
     saving_since: Option<Instant>,
     paused_until: Option<Instant>,
-    /// The latest end of a leader lease that this member granted before it restarted.
-    restored_lease: Option<Instant>,
+    /// The vote with which this member led when a successor accepted its transfer, and the time of the acceptance.
+    transferred: Option<(Vote, Instant)>,
     terms_without_leader: u32,
     /// When each leader's last AppendEntries arrived, by term and member ID.
     last_append: BTreeMap<(u64, u64), Instant>,
@@ -53,17 +55,6 @@ pub(crate) struct Pacing {
 }
 
 impl Pacing {
-    /// Notes that a leader may rely on this member's lease until `end`. openraft forgets the lease at a restart; 0.10.2
-    /// renews it in `Engine::startup`.
-    pub(crate) fn restore_lease(&mut self, end: Instant) {
-        self.restored_lease = Some(end);
-    }
-
-    /// Whether a lease from before this member's restart may still be valid.
-    pub(crate) fn has_restored_lease(&self, now: Instant) -> bool {
-        self.restored_lease.is_some_and(|end| now < end)
-    }
-
     /// Notes that the log has started to sync a vote.
     pub(crate) fn saving_vote(&mut self, now: Instant) {
         self.saving_since = Some(now);
@@ -102,6 +93,18 @@ impl Pacing {
         }
     }
 
+    /// Notes that a successor has accepted the transfer that this member started as the leader with `vote`.
+    pub(crate) fn transfer_accepted(&mut self, vote: Vote, now: Instant) {
+        self.transferred = Some((vote, now));
+    }
+
+    /// Whether this member must not campaign, because its successor may still be syncing its own vote. openraft's leader
+    /// campaigns after one election timeout, and would win the leadership back from every successor with a slower disk.
+    pub(crate) fn awaits_successor(&self, now: Instant) -> bool {
+        self.transferred
+            .is_some_and(|(vote, at)| self.vote == Some(vote) && now - at < SUCCESSOR_TIME)
+    }
+
     /// Time since the last AppendEntries of the latest leader; `None` if there was none.
     pub(crate) fn leader_silence(&self, now: Instant) -> Option<Duration> {
         self.last_append.last_key_value().map(|(_, last)| now - *last)
@@ -118,7 +121,6 @@ impl Pacing {
             .nth_back(1)
             .map_or(Duration::ZERO, |stall| *stall * 2);
         self.saving_since.is_none()
-            && !self.has_restored_lease(now)
             && self.paused_until.is_none_or(|until| until <= now)
             && self.leader_silence(now).is_none_or(|silence| silence >= timeout)
     }
@@ -158,6 +160,18 @@ mod tests {
         pacing.saved_vote(Vote::new(1, 1), at(500));
         assert!(!pacing.allows_election(at(1999)));
         assert!(pacing.allows_election(at(2000)));
+    }
+
+    #[test]
+    fn a_leader_awaits_its_successor_until_the_next_vote_or_a_limit() {
+        let (at, mut pacing) = (clock(), Pacing::default());
+        pacing.saved_vote(Vote::new_committed(1, 1), at(0));
+        pacing.transfer_accepted(Vote::new_committed(1, 1), at(1000));
+        assert!(pacing.awaits_successor(at(4999)));
+        assert!(pacing.allows_election(at(1001)), "other voters may campaign");
+        assert!(!pacing.awaits_successor(at(5000)));
+        pacing.saved_vote(Vote::new(2, 2), at(1100));
+        assert!(!pacing.awaits_successor(at(1100)));
     }
 
     #[test]

@@ -94,15 +94,15 @@ impl Gate {
         matches!(*self.state.borrow(), State::Held)
     }
 
-    /// Lets a held member take part. Returns whether it was held.
-    pub(super) fn admit(&self, committed: Option<LogId>) -> bool {
+    /// Lets a held member take part, and campaign.
+    pub(super) fn admit(&self, committed: Option<LogId>) {
         self.state.send_if_modified(|state| {
             let was_held = matches!(state, State::Held);
             if was_held {
                 *state = State::Admitted { committed };
             }
             was_held
-        })
+        });
     }
 
     /// Closes the gate for good, because the member has forgotten what it once stored.
@@ -189,6 +189,17 @@ fn move_aside(directory: &Path) -> std::io::Result<PathBuf> {
 pub struct Admission(watch::Receiver<State>);
 
 impl Admission {
+    pub(super) fn is_admitted(&self) -> bool {
+        matches!(*self.0.borrow(), State::Admitted { .. })
+    }
+
+    /// Waits for the next change of the admission.
+    pub(super) async fn changed(&mut self) {
+        if self.0.changed().await.is_err() {
+            std::future::pending().await
+        }
+    }
+
     /// Waits until the member is admitted, or has been shut down without a verdict.
     ///
     /// # Errors
@@ -227,7 +238,7 @@ mod tests {
         };
         let gate = Gate::held();
         gate.check_candidate(entry(9, 900)).unwrap_err();
-        assert!(gate.admit(entry(5, 100)));
+        gate.admit(entry(5, 100));
         for (last, is_supported) in [
             (None, false),
             (entry(5, 99), false),
@@ -237,7 +248,7 @@ mod tests {
             assert_eq!(gate.check_candidate(last).is_ok(), is_supported, "{last:?}");
         }
         gate.outdate("evidence".to_owned());
-        assert!(!gate.admit(None));
+        gate.admit(None);
         gate.check().unwrap_err();
     }
 }

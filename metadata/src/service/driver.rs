@@ -16,6 +16,7 @@ use weft_state::events::Stamp;
 use weft_state::leader::{Decisions, LeaderCore};
 use weft_state::map::node_of;
 
+use super::idle::RoleChanges;
 use super::monitor::leads_with_quorum;
 use super::reports::ReportStore;
 use super::rounds::Rounds;
@@ -70,6 +71,7 @@ pub(super) enum Leadership {
 #[derive(Clone, Debug)]
 pub(super) struct Driver {
     pub(super) raft: RaftGroup,
+    pub(super) role_changes: RoleChanges,
     pub(super) shared: Arc<Shared>,
     pub(super) events: mpsc::UnboundedSender<Event>,
     pub(super) rounds: Rounds,
@@ -85,7 +87,7 @@ impl Driver {
     pub(super) async fn run(self, mut events: mpsc::UnboundedReceiver<Event>) {
         let started = Instant::now();
         let mut maps = self.shared.watch_map();
-        let mut leadership = self.raft.server_metrics();
+        let mut leadership = self.role_changes.clone();
         let mut leader = None;
         let mut leading: Option<(u64, LeaderCore)> = None;
         let (finished, mut proposals) = mpsc::unbounded_channel::<()>();
@@ -256,8 +258,9 @@ impl Driver {
 
     /// Completes when this member leads as far as it knows, or has stopped.
     pub(super) async fn wait_until_elected(&self) {
-        let mut metrics = self.raft.server_metrics();
-        _ = metrics.wait_until(|now| now.current_leader == Some(now.id)).await;
+        let metrics = self.raft.server_metrics();
+        let leads = |(): &()| metrics.borrow_watched().current_leader == Some(*self.raft.node_id());
+        _ = self.role_changes.clone().wait_for(leads).await;
     }
 
     pub(super) async fn leadership(&self) -> Leadership {

@@ -347,7 +347,7 @@ impl ClientService {
         Status {
             leader: node_of(metrics.id),
             voters: voters(&metrics).into_iter().filter_map(node).collect(),
-            learners: membership.learner_ids().filter_map(node).collect(),
+            learners: membership.non_write_voter_ids().filter_map(node).collect(),
             hosts_active: self.reports.hosts_active(tokio::time::Instant::now()),
             time: Some(unix_now()),
             written_per_day: self.reports.written_per_day(tokio::time::Instant::now()),

@@ -160,7 +160,7 @@ impl Members {
         Self {
             leader: metrics.id,
             voters: membership.voter_ids().collect(),
-            learners: membership.learner_ids().collect(),
+            learners: membership.non_write_voter_ids().collect(),
             changing: membership.get_joint_config().len() > 1,
             ready: members().filter(is_ready).collect(),
             lost: members().filter(is_lost).collect(),

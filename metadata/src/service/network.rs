@@ -1,6 +1,6 @@
 //! Raft's messages between members: openraft's network traits over gRPC, and the other end.
 //!
-//! A message is an envelope with openraft's own type in CBOR. A member is reached at the control address that the
+//! A message is an envelope with a type of [`messages`] in CBOR. A member is reached at the control address that the
 //! cluster map has for it now, or that it has announced since; the address in the membership only counts until the map
 //! has one.
 
@@ -16,12 +16,11 @@ use openraft::BasicNode;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
@@ -35,18 +34,22 @@ use weft_state::map::node_of;
 use super::RaftGroup;
 use super::addresses::Addresses;
 use super::admission::Gate;
-use super::ticks::LeaderContact;
 use crate::access::Origin;
 use crate::belonging::{For, Own};
 use crate::client::{self, MESSAGE_BYTES_MAX};
 use crate::envelope::{self, Kind};
 use crate::raft::TypeConfig;
+use crate::raft::messages::{
+    self, AppendReply, AppendRequest, SnapshotHead, SnapshotReply, TransferReply, TransferRequest, VoteReply,
+};
 use crate::raft::pacing::SharedPacing;
-use crate::raft::runtime::VOTE_TIMEOUT;
-use crate::raft::types::{LogId, Snapshot, SnapshotMeta, Vote};
+use crate::raft::types::{LogId, Snapshot, Vote};
 
 /// A snapshot travels in pieces of this size.
 const PIECE_BYTES: usize = 1 << 20;
+/// How long a vote request may take. A voter replies only after it has synced its vote. Guessed: several slow syncs in
+/// a row.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long entries may take to be on a member's disk. A new leader's first entry waits for two syncs.
 const APPEND_PATIENCE: Duration = Duration::from_secs(3);
 /// How long the reply to a heartbeat is waited for: as long as it can renew the leader's lease with the default timing.
@@ -259,14 +262,14 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        // A follower of an older release does not check this itself.
-        guards::check_append(&rpc).map_err(|status| Unreachable::new(&status))?;
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let client = self.client()?;
+        let previous = rpc.prev_log_id;
+        let last = rpc.last_log_id();
         let request = RaftMessage {
             // openraft's heartbeats name the last entry that the member has acknowledged.
-            previous_is_acknowledged: self.keeps_stream || rpc.prev_log_id <= self.acknowledged,
-            ..self.request(&rpc)
+            previous_is_acknowledged: self.keeps_stream || previous <= self.acknowledged,
+            ..self.request(&AppendRequest::from(rpc))
         };
         let mut appends = self.appends.take();
         // With this request.
@@ -288,17 +291,17 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             // Given up, they would only be sent again, with those that have come since.
             false => option.soft_ttl().max(APPEND_PATIENCE),
         };
-        let response = self.within(patience, answer).await;
+        let reply = self.within::<AppendReply>(patience, answer).await;
         // A late answer shows that the connection works, too.
         if appends.as_ref().is_some_and(|kept| kept.pending < pending) {
             self.waiting_since = None;
         }
-        if let Ok(AppendEntriesResponse::Success) = response {
-            let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
+        if let Ok(AppendReply::Success) = reply {
             self.acknowledged = self.acknowledged.max(last);
         }
         self.appends = appends.filter(|_| self.keeps_stream);
-        response
+        let result = reply?.into_result(previous, last);
+        result.map_err(|error| NetworkError::new(&error).into())
     }
 
     async fn vote(
@@ -306,11 +309,13 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(
-            &rpc,
-            |mut client, message| async move { client.vote(message).await },
-        )
-        .await
+        let request = messages::VoteRequest::from(rpc);
+        let reply: VoteReply = self
+            .call(&request, |mut client, message| async move {
+                client.vote(message).await
+            })
+            .await?;
+        Ok(reply.into())
     }
 
     async fn pre_vote(
@@ -320,10 +325,16 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let checked = self.network.check_pre_vote(rpc.last_log_id);
         checked.map_err(|status| Unreachable::new(&status))?;
-        self.call(&rpc, |mut client, message| async move {
-            client.pre_vote(message).await
-        })
-        .await
+        if self.network.pacing.lock().awaits_successor(Instant::now()) {
+            return Err(Unreachable::new(&Status::unavailable("the successor is campaigning")).into());
+        }
+        let request = messages::VoteRequest::from(rpc);
+        let reply: VoteReply = self
+            .call(&request, |mut client, message| async move {
+                client.pre_vote(message).await
+            })
+            .await?;
+        Ok(reply.into())
     }
 
     async fn transfer_leader(
@@ -331,10 +342,18 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         req: TransferLeaderRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<TransferLeaderResponse, RPCError<TypeConfig>> {
-        self.call(&req, |mut client, message| async move {
-            client.transfer_leader(message).await
-        })
-        .await
+        let vote = *req.from_leader();
+        let is_successor = *req.to_node_id() == self.target;
+        let request = TransferRequest::from(req);
+        let reply: TransferReply = self
+            .call(&request, |mut client, message| async move {
+                client.transfer_leader(message).await
+            })
+            .await?;
+        if is_successor && reply.is_ok() {
+            self.network.pacing.lock().transfer_accepted(vote, Instant::now());
+        }
+        Ok(reply.map_err(Into::into))
     }
 
     async fn full_snapshot(
@@ -345,7 +364,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let mut client = self.client()?;
-        let head = self.request(&(vote, snapshot.meta));
+        let head = self.request(&SnapshotHead::new(vote, &snapshot.meta));
         let data = snapshot.snapshot;
         let pieces = (0..data.len().div_ceil(PIECE_BYTES)).map(move |index| {
             let end = data.len().min((index + 1) * PIECE_BYTES);
@@ -358,7 +377,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         tokio::select! {
             closed = cancel => Err(closed.into()),
             response = client.install_snapshot(messages) => match response {
-                Ok(response) => envelope::open(Kind::RAFT, &response.into_inner().body)
+                Ok(response) => envelope::open::<SnapshotReply>(Kind::RAFT, &response.into_inner().body)
+                    .map(Into::into)
                     .map_err(|error| NetworkError::new(&error).into()),
                 Err(status) => Err(Unreachable::new(&status).into()),
             }
@@ -376,32 +396,29 @@ impl RaftNetworkV2<TypeConfig> for Peer {
 pub struct RaftService {
     pub(super) raft: RaftGroup,
     pub(super) network: Network,
-    pub(super) contact: watch::Sender<LeaderContact>,
 }
 
 impl RaftService {
     async fn append(&self, origin: &Origin, message: RaftMessage) -> Result<RaftMessage, Status> {
-        let request: AppendEntriesRequest<TypeConfig> = self.read(&message)?;
+        let request: AppendRequest = self.read(&message)?;
+        let request = AppendEntriesRequest::try_from(request).map_err(invalid)?;
         origin.require_member(request.vote.leader_id.node_id)?;
         guards::check_append(&request)?;
         let Network { pacing, gate, .. } = &self.network;
         pacing.lock().received_append(request.vote, Instant::now());
         let acknowledged = request.prev_log_id.filter(|_| message.previous_is_acknowledged);
-        let arrival = (request.vote, tokio::time::Instant::now());
-        let response = self.raft.append_entries(request).await;
-        if matches!(response, Ok(AppendEntriesResponse::Success)) {
-            self.contact
-                .send_modify(|contact| contact.accepted = Some(arrival));
-        }
+        let reply = self.raft.append_entries(request).await.map(AppendReply::from);
         // A conflict means that the sender is still this member's leader, so no other one has truncated the entry.
-        if let (Ok(AppendEntriesResponse::Conflict), Some(lost)) = (&response, acknowledged) {
+        if let Ok(AppendReply::Conflict) = reply
+            && let Some(lost) = acknowledged
+        {
             gate.outdate(format!(
                 "the leader has this member's acknowledgement of entry {}, which its log lacks",
                 lost.index
             ));
             gate.check()?;
         }
-        self.reply(response)
+        self.reply(reply)
     }
 
     fn reply<T: Serialize, E: std::fmt::Display>(&self, result: Result<T, E>) -> Result<RaftMessage, Status> {
@@ -433,7 +450,11 @@ fn sealed<T: Serialize>(level: Level, message: &T) -> RaftMessage {
 }
 
 fn read<T: DeserializeOwned>(message: &RaftMessage) -> Result<T, Status> {
-    envelope::open(Kind::RAFT, &message.body).map_err(|error| Status::invalid_argument(error.to_string()))
+    envelope::open(Kind::RAFT, &message.body).map_err(invalid)
+}
+
+fn invalid(error: impl std::fmt::Display) -> Status {
+    Status::invalid_argument(error.to_string())
 }
 
 #[tonic::async_trait]
@@ -453,37 +474,26 @@ impl grpc::raft_server::Raft for RaftService {
     }
 
     async fn vote(&self, message: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let mut request: VoteRequest<TypeConfig> = self.read(message.get_ref())?;
+        let request = VoteRequest::from(self.read::<messages::VoteRequest>(message.get_ref())?);
         Origin::of(&message).require_member(request.vote.leader_id.node_id)?;
         self.network.gate.check_candidate(request.last_log_id)?;
-        if request.leadership_transfer {
-            let followed = self.raft.with_raft_state(|state| *state.vote_ref()).await;
-            request.leadership_transfer = followed.is_ok_and(|vote| guards::is_transfer_from(&request, vote));
-        }
-        if !request.leadership_transfer && self.network.pacing.lock().has_restored_lease(Instant::now()) {
-            return Err(Status::unavailable("the leader's lease may not have expired"));
-        }
-        self.reply(self.raft.vote(request).await).map(Response::new)
+        let reply = self.raft.vote(request).await;
+        self.reply(reply.map(VoteReply::from)).map(Response::new)
     }
 
     async fn pre_vote(&self, message: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let request: VoteRequest<TypeConfig> = self.read(message.get_ref())?;
+        let request = VoteRequest::from(self.read::<messages::VoteRequest>(message.get_ref())?);
         Origin::of(&message).require_member(request.vote.leader_id.node_id)?;
         self.network.check_pre_vote(request.last_log_id)?;
         let reply = self.raft.pre_vote(request).await.map(guards::pre_vote_reply);
-        self.reply(reply).map(Response::new)
+        self.reply(reply.map(VoteReply::from)).map(Response::new)
     }
 
     async fn transfer_leader(&self, message: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let request: TransferLeaderRequest<TypeConfig> = self.read(message.get_ref())?;
+        let request = TransferLeaderRequest::from(self.read::<TransferRequest>(message.get_ref())?);
         Origin::of(&message).require_member(request.from_leader().leader_id.node_id)?;
-        let from = *request.from_leader();
-        self.contact.send_modify(|contact| {
-            if contact.transferred.is_none_or(|former| former < from) {
-                contact.transferred = Some(from);
-            }
-        });
-        self.reply(self.raft.handle_transfer_leader(request).await)
+        let reply = self.raft.handle_transfer_leader(request).await;
+        self.reply::<TransferReply, _>(reply.map(|reply| reply.map_err(Into::into)))
             .map(Response::new)
     }
 
@@ -497,23 +507,22 @@ impl grpc::raft_server::Raft for RaftService {
             .next()
             .await
             .ok_or_else(|| Status::invalid_argument("an empty snapshot"))??;
-        let (vote, meta): (Vote, SnapshotMeta) = self.read(&head)?;
+        let head: SnapshotHead = self.read(&head)?;
+        let vote = head.vote();
         origin.require_member(vote.leader_id.node_id)?;
+        let meta = head.into_meta().map_err(invalid)?;
+        guards::check_snapshot(vote, &meta)?;
         let mut data = Vec::new();
         while let Some(piece) = messages.next().await {
             data.extend_from_slice(&piece?.body);
             envelope::check_size(&data).map_err(|error| Status::resource_exhausted(error.to_string()))?;
         }
-        let heartbeat = guards::heartbeat_before_snapshot(vote, &meta)?;
-        // If this member has a higher vote, the reply to the snapshot reports it.
-        let completed = self.raft.append_entries(heartbeat).await;
-        completed.map_err(|error| Status::internal(error.to_string()))?;
         let snapshot = Snapshot {
             meta,
             snapshot: Bytes::from(data),
         };
-        self.reply(self.raft.install_full_snapshot(vote, snapshot).await)
-            .map(Response::new)
+        let reply = self.raft.install_full_snapshot(vote, snapshot).await;
+        self.reply(reply.map(SnapshotReply::from)).map(Response::new)
     }
 }
 

@@ -1,12 +1,11 @@
-//! Situations that openraft 0.10.0-alpha.37 mishandles. Most tests play the other members against one real follower.
+//! Stale messages, leases and failed transfers. Most tests play the other members against one real follower, in the
+//! messages of release 154c144.
 
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, VoteResponse};
 use openraft::testing::{blank_ent, log_id};
-use openraft::type_config::alias::{LogIdOf, SnapshotMetaOf, VoteOf};
-use serde::Serialize;
+use openraft::type_config::alias::{LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf};
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 use weft_metadata::service::ServiceError;
@@ -14,11 +13,44 @@ use weft_proto::grpc::metadata::RaftMessage;
 use weft_proto::grpc::metadata::raft_client::RaftClient;
 
 use super::*;
+use crate::slow_disk::{delay_syncs, hold_next_sync};
 
 openraft::declare_raft_types!(Types);
 
 type Vote = VoteOf<Types>;
 type LogId = LogIdOf<Types>;
+
+#[derive(Serialize)]
+struct VoteRequest {
+    vote: Vote,
+    last_log_id: Option<LogId>,
+    leadership_transfer: bool,
+}
+
+#[derive(Debug, PartialEq, Deserialize)]
+enum AppendReply {
+    Success,
+    Conflict,
+    HigherVote(Vote),
+}
+
+impl AppendReply {
+    fn is_success(&self) -> bool {
+        *self == Self::Success
+    }
+}
+
+#[derive(Serialize)]
+struct Applied {
+    last: LogId,
+    membership: StoredMembershipOf<Types>,
+}
+
+#[derive(Serialize)]
+struct SnapshotBody {
+    applied: Applied,
+    state: ClusterState,
+}
 
 const FOLLOWER: NodeId = NodeId(9);
 /// The member that leads in term 1.
@@ -42,7 +74,7 @@ fn entries(previous: Option<u64>, indices: std::ops::Range<u64>) -> AppendEntrie
 }
 
 /// A vote request of member 2 in term 2, whose log is that of a new [`Follower`].
-fn candidate(leadership_transfer: bool) -> VoteRequest<Types> {
+fn candidate(leadership_transfer: bool) -> VoteRequest {
     VoteRequest {
         vote: Vote::new(2, 2),
         last_log_id: Some(entry(5)),
@@ -50,17 +82,22 @@ fn candidate(leadership_transfer: bool) -> VoteRequest<Types> {
     }
 }
 
-/// Encodes a message as in `docs/format/raft.md`.
-fn encode(value: &impl Serialize) -> RaftMessage {
+/// Encodes an envelope as in `docs/format/raft.md`.
+fn envelope(kind: u16, value: &impl Serialize) -> Vec<u8> {
     let mut cbor = Vec::new();
     ciborium::into_writer(value, &mut cbor).unwrap();
-    let mut body = b"WMTA\x01\x00\x06\x00".to_vec();
+    let mut body = b"WMTA\x01\x00".to_vec();
+    body.extend(kind.to_le_bytes());
     body.extend((cbor.len() as u64).to_le_bytes());
     body.extend(crc_fast::crc32_iscsi(&cbor).to_le_bytes());
     body.extend(crc_fast::crc32_iscsi(&body).to_le_bytes());
     body.extend(cbor);
+    body
+}
+
+fn encode(value: &impl Serialize) -> RaftMessage {
     RaftMessage {
-        body,
+        body: envelope(6, value),
         member: member(FOLLOWER, 0),
         ..RaftMessage::default()
     }
@@ -114,31 +151,52 @@ impl Follower {
         })
     }
 
-    fn append(&self, request: &AppendEntriesRequest<Types>) -> Result<AppendEntriesResponse<Types>, Status> {
+    fn append(&self, request: &AppendEntriesRequest<Types>) -> Result<AppendReply, Status> {
         self.call(async |mut client| {
             let replies = client.append_entries(tokio_stream::once(encode(request))).await?;
             Ok(replies.into_inner().message().await?.unwrap())
         })
     }
 
-    fn vote(&self, request: &VoteRequest<Types>) -> Result<VoteResponse<Types>, Status> {
+    fn vote(&self, request: &VoteRequest) -> Result<VoteResponse<Types>, Status> {
         self.call(async |mut client| Ok(client.vote(encode(request)).await?.into_inner()))
     }
 
-    fn pre_vote(&self) -> Result<VoteResponse<Types>, Status> {
-        self.call(async |mut client| Ok(client.pre_vote(encode(&candidate(false))).await?.into_inner()))
+    /// Repeats the request while elections pause after the sync of a vote.
+    fn pre_vote(&self) -> VoteResponse<Types> {
+        let until = Instant::now() + PATIENCE;
+        loop {
+            match self
+                .call(async |mut client| Ok(client.pre_vote(encode(&candidate(false))).await?.into_inner()))
+            {
+                Ok(reply) => return reply,
+                Err(status) => assert!(Instant::now() < until, "{status}"),
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
     }
 
-    /// Sends a snapshot without data, so that an attempt to install it stops the member.
+    /// Sends a snapshot of an empty state that ends at `last`.
     fn snapshot(&self, last: LogId) -> Result<SnapshotResponse<Types>, Status> {
         let meta = SnapshotMetaOf::<Types> {
             last_log_id: Some(last),
             ..Default::default()
         };
         let head = encode(&(Vote::new_committed(1, LEADER), meta));
+        let body = SnapshotBody {
+            applied: Applied {
+                last,
+                membership: Default::default(),
+            },
+            state: ClusterState::default(),
+        };
+        let data = RaftMessage {
+            body: envelope(1, &body),
+            ..RaftMessage::default()
+        };
         self.call(async |mut client| {
             Ok(client
-                .install_snapshot(tokio_stream::once(head))
+                .install_snapshot(tokio_stream::iter([head, data]))
                 .await?
                 .into_inner())
         })
@@ -178,13 +236,71 @@ fn entries_after_a_gap_are_rejected() {
 }
 
 #[test]
-fn snapshot_that_ends_inside_the_log_is_skipped() {
-    let follower = Follower::new();
+fn snapshot_that_ends_inside_the_log_keeps_the_later_entries() {
+    let mut follower = Follower::new();
     assert_eq!(
         follower.snapshot(entry(3)).unwrap().vote,
         Vote::new_committed(1, LEADER)
     );
     follower.assert_replication_continues();
+    follower.restart();
+    assert!(follower.append(&entries(Some(7), 8..9)).unwrap().is_success());
+}
+
+#[test]
+fn snapshot_overtakes_committed_entries_that_are_not_yet_durable() {
+    let mut follower = Follower::new();
+    let syncs = hold_next_sync(&follower.member.directory.join("log"));
+    let mut request = entries(Some(5), 6..8);
+    request.leader_commit = Some(entry(20));
+    std::thread::scope(|scope| {
+        let append = scope.spawn(|| follower.append(&request));
+        let sync = syncs.recv_timeout(PATIENCE).unwrap();
+        let snapshot = scope.spawn(|| follower.snapshot(entry(20)));
+        let file = follower.member.directory.join("snapshots/current.snapshot");
+        let until = Instant::now() + PATIENCE;
+        while !file.exists() {
+            assert!(Instant::now() < until, "the snapshot was not saved");
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        drop(sync);
+        assert!(append.join().unwrap().unwrap().is_success());
+        snapshot.join().unwrap().unwrap();
+    });
+    assert!(follower.append(&entries(Some(20), 21..23)).unwrap().is_success());
+    follower.restart();
+    assert!(follower.append(&entries(Some(22), 23..24)).unwrap().is_success());
+}
+
+#[test]
+fn heartbeat_is_acknowledged_while_entries_wait_for_the_disk() {
+    let follower = Follower::new();
+    let syncs = hold_next_sync(&follower.member.directory.join("log"));
+    std::thread::scope(|scope| {
+        let append = scope.spawn(|| follower.append(&entries(Some(5), 6..8)));
+        let sync = syncs.recv_timeout(PATIENCE).unwrap();
+        assert!(follower.append(&entries(Some(5), 6..6)).unwrap().is_success());
+        assert!(
+            !append.is_finished(),
+            "entries were acknowledged before their sync"
+        );
+        drop(sync);
+        assert!(append.join().unwrap().unwrap().is_success());
+    });
+}
+
+#[test]
+fn rejected_entries_get_the_replies_that_older_leaders_know() {
+    let follower = Follower::new();
+    assert_eq!(
+        follower.append(&entries(Some(8), 9..10)).unwrap(),
+        AppendReply::Conflict
+    );
+    assert!(follower.vote(&candidate(true)).unwrap().vote_granted);
+    assert_eq!(
+        follower.append(&entries(Some(5), 6..8)).unwrap(),
+        AppendReply::HigherVote(Vote::new(2, 2))
+    );
 }
 
 #[test]
@@ -199,11 +315,8 @@ fn snapshot_of_a_later_leader_is_rejected() {
 fn restarted_follower_keeps_the_lease_except_for_a_transfer() {
     let mut follower = Follower::new();
     follower.restart();
-    assert_eq!(follower.pre_vote().unwrap_err().code(), Code::Unavailable);
-    assert_eq!(
-        follower.vote(&candidate(false)).unwrap_err().code(),
-        Code::Unavailable
-    );
+    assert!(!follower.pre_vote().vote_granted);
+    assert!(!follower.vote(&candidate(false)).unwrap().vote_granted);
     assert!(follower.vote(&candidate(true)).unwrap().vote_granted);
 }
 
@@ -219,34 +332,86 @@ fn transfer_overrides_only_the_lease_of_the_leader_that_started_it() {
 
 #[test]
 fn rejected_pre_vote_carries_an_uncommitted_vote() {
-    let follower = Follower::new();
-    let until = Instant::now() + PATIENCE;
-    // Elections pause for a while after the sync of a vote.
-    let reply = loop {
-        match follower.pre_vote() {
-            Ok(reply) => break reply,
-            Err(status) => assert!(Instant::now() < until, "{status}"),
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    };
+    let reply = Follower::new().pre_vote();
     assert!(!reply.vote_granted);
     assert_eq!(reply.vote, Vote::new(1, LEADER));
 }
 
-/// openraft #2088: the leader neither resumes nor campaigns, so the third voter has to.
-#[test]
-fn transfer_to_a_dead_voter_ends_in_an_election() {
+/// The member that leads after [`cluster_for_transfers`]. It has the highest ID, so it wins a term that another member
+/// campaigns for too.
+const HIGHEST: usize = 2;
+
+/// Transfers the leadership of member `from`, and returns the index of the successor.
+fn transfer(cluster: &Cluster, from: usize, eligible: &[usize]) -> Option<usize> {
+    let members = &cluster.members;
+    let leader = members[from].running.as_ref().unwrap();
+    let eligible = eligible.iter().map(|index| members[*index].node).collect();
+    let successor = leader
+        .runtime
+        .block_on(leader.service.transfer_leadership(eligible))?;
+    members.iter().position(|member| member.node == successor)
+}
+
+/// Starts three voters. The followers campaign only as the successor in a transfer, so each election has a known winner.
+fn cluster_for_transfers() -> Cluster {
     let mut cluster = Cluster::start(3, 3, Timing::default());
-    let dead = (cluster.leader() + 1) % 3;
-    cluster.members[dead].kill();
-    let eligible = BTreeSet::from([cluster.members[dead].node]);
-    cluster.wait("a successor", |cluster| {
-        let leader = cluster.members[cluster.leader()].running.as_ref().unwrap();
-        let transfer = leader.service.transfer_leadership(eligible.clone());
-        leader.runtime.block_on(transfer).is_some()
+    cluster.wait("the highest member to lead", |cluster| {
+        transfer(cluster, cluster.leader(), &[HIGHEST]);
+        cluster.leader() == HIGHEST
     });
+    for follower in &mut cluster.members[..HIGHEST] {
+        follower.kill();
+    }
+    for follower in &mut cluster.members[..HIGHEST] {
+        follower.start(Timing {
+            election_min: Duration::from_secs(3599),
+            election_max: Duration::from_secs(3600),
+            ..Timing::default()
+        });
+    }
+    cluster.propose(drive(NodeId(1), "drive"));
+    cluster.wait("equal states", |cluster| {
+        let state = cluster.members[HIGHEST].state();
+        cluster.members.iter().all(|member| member.state() == state)
+    });
+    cluster
+}
+
+fn assert_commits_under(cluster: &Cluster, leader: usize) {
     let pool = cluster.pool();
     assert!(cluster.map().pools.contains_key(&pool));
+    assert_eq!(cluster.leader(), leader);
+}
+
+#[test]
+fn leader_resumes_after_a_transfer_to_a_dead_voter() {
+    let mut cluster = cluster_for_transfers();
+    cluster.members[1].kill();
+    assert_eq!(transfer(&cluster, HIGHEST, &[1]), None);
+    assert_commits_under(&cluster, HIGHEST);
+}
+
+#[test]
+fn failed_transfer_is_repeated_with_the_next_voter() {
+    let mut cluster = cluster_for_transfers();
+    // Of two voters with the same log, the higher one is the first successor.
+    cluster.members[1].kill();
+    assert_eq!(transfer(&cluster, HIGHEST, &[0, 1]), Some(0));
+    assert_commits_under(&cluster, 0);
+}
+
+#[test]
+fn leader_does_not_outrun_its_successor_on_slow_disks() {
+    let cluster = cluster_for_transfers();
+    for member in &cluster.members {
+        delay_syncs(&member.directory, Duration::from_millis(500));
+    }
+    // A transfer fails while the successor is syncing an entry, such as the first entry of a leader that has resumed.
+    cluster.wait("the successor", |cluster| {
+        cluster.propose(drive(NodeId(1), &format!("drive-{}", unique())));
+        transfer(cluster, HIGHEST, &[0]) == Some(0)
+    });
+    assert_commits_under(&cluster, 0);
 }
 
 #[test]

@@ -69,13 +69,6 @@ impl Greeter {
         }
     }
 
-    /// Lets a held member take part, and campaign.
-    pub(in crate::service) fn admit(&self, committed: Option<LogId>) {
-        if self.network.gate.admit(committed) {
-            self.raft.runtime_config().elect(true);
-        }
-    }
-
     /// Seeks admission for the member at `address`, if one is given. `log_end` is the end of its log at the start.
     /// Returns when the member has been excluded.
     pub(in crate::service) async fn run(self, address: Option<String>, log_end: Option<LogId>) {
@@ -89,7 +82,6 @@ impl Greeter {
         } else {
             gate.retire_when_outdated(&self.directory).await;
         }
-        self.raft.runtime_config().elect(false);
     }
 
     /// Greets until the member is outdated, or is admitted and in the leader's map at `address`. Returns the address of
@@ -130,7 +122,7 @@ impl Greeter {
                      `weft --cluster NEW_ADDRESS join --agent {address}`"
                 ),
                 Verdict::Outdated(_) | Verdict::TooFewReplies => {}
-                Verdict::Admit(committed) => self.admit(committed),
+                Verdict::Admit(committed) => gate.admit(committed),
             }
             let has_guide_leader = self.guide.get().is_some_and(|guide| guide.leader().is_some());
             let is_known = match round.leaders_record() {

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use openraft::raft::AppendEntriesResponse::HigherVote;
+use openraft::raft::AppendError::HigherVote;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::transport::Server;
@@ -50,12 +50,15 @@ impl Raft for Echo {
         let answers = requests.into_inner().then(move |request| {
             let late = late.clone();
             async move {
-                let request: AppendEntriesRequest<TypeConfig> = read(&request?)?;
+                let request = AppendEntriesRequest::try_from(read::<AppendRequest>(&request?)?).unwrap();
                 let term = request.vote.leader_id.term;
                 if let Some((_, mut now)) = late.filter(|(of, _)| *of == term) {
                     let _ = now.wait_for(|now| *now).await;
                 }
-                Ok(sealed(Level::INITIAL, &HigherVote::<TypeConfig>(request.vote)))
+                Ok(sealed(
+                    Level::INITIAL,
+                    &AppendReply::HigherVote(request.vote.into()),
+                ))
             }
         });
         let answers_of_a_stream = self.answers_of_a_stream.unwrap_or(usize::MAX);
@@ -113,7 +116,7 @@ async fn call(peer: &mut Peer, term: u64, limit: Duration) -> Result<bool, RPCEr
         leader_commit: None,
     };
     let answer = peer.append_entries(request, RPCOption::new(limit)).await?;
-    Ok(answer == HigherVote(Vote::new(term, 1)))
+    Ok(answer == Err(HigherVote(Vote::new(term, 1))))
 }
 
 #[tokio::test]
