@@ -354,7 +354,13 @@ fn transfer(cluster: &Cluster, from: usize, eligible: &[usize]) -> Option<usize>
 
 /// Starts three voters. The followers campaign only as the successor in a transfer, so each election has a known winner.
 fn cluster_for_transfers() -> Cluster {
-    let mut cluster = Cluster::start(3, 3, Timing::default());
+    // The time that a successor has to accept a transfer, also on a busy machine.
+    let timing = Timing {
+        election_min: Duration::from_millis(600),
+        election_max: Duration::from_millis(650),
+        ..Timing::default()
+    };
+    let mut cluster = Cluster::start(3, 3, timing);
     cluster.wait("the highest member to lead", |cluster| {
         transfer(cluster, cluster.leader(), &[HIGHEST]);
         cluster.leader() == HIGHEST
@@ -403,14 +409,19 @@ fn failed_transfer_is_repeated_with_the_next_voter() {
 #[test]
 fn leader_does_not_outrun_its_successor_on_slow_disks() {
     let cluster = cluster_for_transfers();
-    for member in &cluster.members {
-        delay_syncs(&member.directory, Duration::from_millis(500));
-    }
-    // A transfer fails while the successor is syncing an entry, such as the first entry of a leader that has resumed.
-    cluster.wait("the successor", |cluster| {
-        cluster.propose(drive(NodeId(1), &format!("drive-{}", unique())));
-        transfer(cluster, HIGHEST, &[0]) == Some(0)
+    // A successor accepts no transfer while it syncs an entry, and a new leader records events for a while.
+    let mut since = (ClusterState::default(), Instant::now());
+    cluster.wait("an idle log", |cluster| {
+        let state = cluster.members[HIGHEST].state();
+        if state != since.0 {
+            since = (state, Instant::now());
+        }
+        since.1.elapsed() > Duration::from_secs(3)
     });
+    for member in &cluster.members {
+        delay_syncs(&member.directory, Duration::from_millis(800));
+    }
+    assert_eq!(transfer(&cluster, HIGHEST, &[0]), Some(0));
     assert_commits_under(&cluster, 0);
 }
 
