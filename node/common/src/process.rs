@@ -1,10 +1,10 @@
 //! The running process: its limits and its binary.
 
-use std::io;
+use std::io::{self, BufRead as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use sha2::{Digest as _, Sha256};
+use aws_lc_rs::digest;
 
 /// Raises the soft limit on open files to the hard limit. A host opens one socket per CPU on each path of each volume,
 /// so the usual default of 1024 is enough for only about sixty volumes.
@@ -54,7 +54,12 @@ pub fn running_digest() -> io::Result<String> {
 /// # Errors
 /// It cannot be read.
 pub fn file_digest(path: &Path) -> io::Result<String> {
-    let mut digest = Sha256::new();
-    io::copy(&mut std::fs::File::open(path)?, &mut digest)?;
-    Ok(format!("{:x}", digest.finalize()))
+    // AWS-LC's assembly is fast in every profile. With `sha2`, hashing their binary took half the CPU time of tested agents.
+    let mut context = digest::Context::new(&digest::SHA256);
+    let mut file = io::BufReader::with_capacity(1 << 20, std::fs::File::open(path)?);
+    while !file.fill_buf()?.is_empty() {
+        context.update(file.buffer());
+        file.consume(file.buffer().len());
+    }
+    Ok(hex::encode(context.finish()))
 }

@@ -230,14 +230,11 @@ pub(crate) fn chunk_start(chunk: u64) -> Lba {
 
 /// The data that `round` writes to a chunk. It differs in every block, chunk and round, and is never all zeroes.
 pub(crate) fn pattern(chunk: u64, round: u64) -> Bytes {
-    let mut state = (chunk << 20 | round).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut bytes = Vec::with_capacity((CHUNK_BLOCKS * 4096) as usize);
-    while bytes.len() < (CHUNK_BLOCKS * 4096) as usize {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        bytes.extend_from_slice(&state.to_le_bytes());
-    }
+    // This crate is not optimised, and BLAKE3 is.
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&chunk.to_le_bytes()).update(&round.to_le_bytes());
+    let mut bytes = vec![0; (CHUNK_BLOCKS * 4096) as usize];
+    hasher.finalize_xof().fill(&mut bytes);
     bytes.into()
 }
 

@@ -9,5 +9,5 @@ const MARK: &[u8] = b"weft-deliberate-bugs-are-compiled-in";
 fn the_program_has_no_switch_for_deliberate_bugs() {
     let program = std::fs::read(binary()).unwrap();
     assert!(program.len() > 1 << 20, "a whole program");
-    assert!(!program.windows(MARK.len()).any(|window| window == MARK));
+    assert_eq!(memchr::memmem::find(&program, MARK), None);
 }
