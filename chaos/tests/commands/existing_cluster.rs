@@ -1,7 +1,5 @@
 //! `chaos --cluster` against a cluster on loopback, with the test as its operator.
 
-#![allow(clippy::unwrap_used, reason = "test code")]
-
 use std::io::{BufRead as _, BufReader, Lines};
 use std::process::{Child, ChildStderr, Command, Stdio};
 

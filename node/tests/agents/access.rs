@@ -59,6 +59,7 @@ fn the_name_of_an_agents_guest_opens_nothing_on_the_network() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn running_attachments_get_secrets_and_tls_and_then_all_hosts_need_a_secret() {
     let directory = folder();
     let mut agents = crate::common::agents(directory.path(), 3, 256);

@@ -74,6 +74,7 @@ fn run_guest(socket: &str, rounds: &AtomicU64, is_over: &AtomicBool) {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_guest_outlives_its_agent_and_upgrades_of_its_adapter() {
     let directory = folder();
     let mut agents = secure_cluster(directory.path(), 4, 512);
@@ -146,6 +147,7 @@ fn a_guest_outlives_its_agent_and_upgrades_of_its_adapter() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn attachments_survive_a_restart_and_a_volume_has_one_guest() {
     let directory = folder();
     let agents = cluster(directory.path(), 3, 256);
@@ -325,7 +327,7 @@ fn an_adapter_spreads_its_guests_over_its_threads() {
 }
 
 #[test]
-#[ignore = "takes minutes: .ci/full soak"]
+#[ignore = ".ci/full soak"]
 fn an_adapter_runs_128_controllers() {
     guests_share_the_threads_of_an_adapter(128, 4);
 }

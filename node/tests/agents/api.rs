@@ -131,6 +131,7 @@ fn volumes_are_created_once_listed_in_pages_and_changed() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn images_backups_and_tasks_outlast_broken_uploads_and_a_killed_agent() {
     let folder = folder();
     let location = folder.path().join("backups").display().to_string();

@@ -73,7 +73,7 @@ impl Drop for Server {
 }
 
 #[test]
-#[ignore = "needs `weed` of SeaweedFS"]
+#[ignore = ".ci/full s3: needs `weed` of SeaweedFS"]
 fn a_real_s3_server_takes_and_returns_backups() {
     let directory = folder();
     let config = directory.path().join("s3.json");
@@ -147,6 +147,7 @@ fn files(directory: &Path) -> Vec<std::path::PathBuf> {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn an_encrypted_volume_has_encrypted_backups_and_damage_is_never_restored() {
     let folder = folder();
     let [cluster_key, key, repository] =

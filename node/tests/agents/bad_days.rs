@@ -104,6 +104,7 @@ fn an_owner_that_was_stopped_past_its_takeover_changes_nothing_when_it_resumes()
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn an_owner_without_its_lease_sends_hosts_to_other_paths() {
     let folder = folder();
     let agents = cluster(folder.path(), 7, 256);
@@ -162,6 +163,7 @@ fn an_owner_without_its_lease_sends_hosts_to_other_paths() {
 
 /// The README's first example: a 2+1 volume on three servers, in a pool whose default would need six.
 #[test]
+#[ignore = ".ci/full slow"]
 fn io_continues_while_three_servers_fail_one_after_another() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 3, 256);
@@ -186,6 +188,7 @@ fn io_continues_while_three_servers_fail_one_after_another() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn after_a_takeover_the_new_owners_path_is_the_optimized_one() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 7, 256);
@@ -224,6 +227,7 @@ fn times_fenced(agents: &Agents, index: usize) -> usize {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn an_agent_survives_an_unwritable_raft_log_and_restarts_its_metadata_service() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 3, 256);
@@ -295,6 +299,7 @@ fn an_agent_that_cannot_write_its_log_starts_and_serves() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_drive_file_that_vanishes_under_the_agent_costs_no_io_error() {
     let folder = folder();
     let agents = cluster(folder.path(), 7, 256);
@@ -336,6 +341,7 @@ fn rot(drive: &Path) {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_flipped_bit_is_corrected_repaired_and_counted() {
     let folder = folder();
     let agents = cluster(folder.path(), 6, 256);

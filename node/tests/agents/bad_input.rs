@@ -336,6 +336,7 @@ fn what_the_cluster_cannot_hold_is_refused_and_it_says_what_would_fit() {
 
 /// What an operator does first when nothing works.
 #[test]
+#[ignore = ".ci/full slow"]
 fn who_asks_a_cluster_that_cannot_answer_is_told_what_to_start() {
     let folder = tempfile::tempdir().unwrap();
     let mut agents = agents(folder.path(), 3, 128);

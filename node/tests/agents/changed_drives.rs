@@ -129,6 +129,7 @@ fn wait_for_log(agents: &Agents, node: usize, text: &str) {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_file_system_on_a_drive_is_overwritten_only_by_force_and_a_damaged_label_is_repaired() {
     let folder = folder();
     let (mut agents, subnqn) = cluster_with_data(folder.path());
@@ -164,6 +165,7 @@ fn a_file_system_on_a_drive_is_overwritten_only_by_force_and_a_damaged_label_is_
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn swapped_drives_serve_where_they_are_and_a_copy_does_not() {
     let folder = folder();
     let (mut agents, subnqn) = cluster_with_data(folder.path());
@@ -208,6 +210,7 @@ fn swapped_drives_serve_where_they_are_and_a_copy_does_not() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn shards_that_a_moved_drive_puts_on_one_server_are_separated() {
     let folder = folder();
     let (mut agents, subnqn) = cluster_with_data(folder.path());
@@ -234,6 +237,7 @@ fn shards_that_a_moved_drive_puts_on_one_server_are_separated() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn the_space_that_a_drive_has_gained_is_used() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 3, 66);
@@ -277,6 +281,7 @@ fn the_space_that_a_drive_has_gained_is_used() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_restored_drive_loses_nothing_when_the_owner_has_crashed_too_and_is_repaired() {
     let folder = folder();
     let (mut agents, subnqn) = cluster_with_data(folder.path());
@@ -304,6 +309,7 @@ fn a_restored_drive_loses_nothing_when_the_owner_has_crashed_too_and_is_repaired
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn an_added_drive_keeps_its_data_when_its_server_loses_its_data_directory() {
     let folder = folder();
     let (mut agents, subnqn) = cluster_with_data(folder.path());

@@ -13,6 +13,7 @@ fn info(agents: &Agents, name: &str) -> Value {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_volume_takes_its_pools_default_and_shows_what_it_saves() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 3, 96);

@@ -70,6 +70,7 @@ fn under_io(paths: Vec<SocketAddr>, subnqn: &Nqn, work: impl FnOnce(&AtomicU64) 
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn voters_go_from_5_to_3_to_1_to_5_under_io() {
     let directory = folder();
     let mut agents = agents(directory.path(), 5, 256);
@@ -117,6 +118,7 @@ fn voters_go_from_5_to_3_to_1_to_5_under_io() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn owners_spread_from_6_0_0_to_2_2_2_after_restarts() {
     let directory = folder();
     let mut agents = cluster(directory.path(), 3, 512);
@@ -155,6 +157,7 @@ fn owners_spread_from_6_0_0_to_2_2_2_after_restarts() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_volume_follows_a_host_with_one_path() {
     let directory = folder();
     let agents = cluster(directory.path(), 3, 256);

@@ -37,6 +37,7 @@ fn shared_bytes(status: &Value) -> u64 {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn equal_blocks_of_several_volumes_are_shared_and_copied_back() {
     let folder = folder();
     let folder = folder.path();
@@ -91,6 +92,7 @@ fn equal_blocks_of_several_volumes_are_shared_and_copied_back() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn shared_blocks_survive_the_loss_of_all_metadata_and_go_with_their_volumes() {
     let folder = folder();
     let folder = folder.path();
@@ -130,6 +132,7 @@ fn shared_blocks_survive_the_loss_of_all_metadata_and_go_with_their_volumes() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_store_that_lacks_redundancy_gets_no_more_blocks() {
     let folder = folder();
     let folder = folder.path();

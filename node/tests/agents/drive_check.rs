@@ -42,6 +42,7 @@ fn a_file_is_written_only_with_permission() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_target_that_has_passed_can_be_added_and_a_drive_in_use_is_left_alone() {
     let folder = folder();
     let agents = cluster(folder.path(), 3, 128);

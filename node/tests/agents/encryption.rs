@@ -105,6 +105,7 @@ fn drives_hold_no_plaintext_and_a_wrong_key_locks_the_volume() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_recovery_without_the_key_names_the_locked_volumes() {
     let folder = folder();
     let key_file = folder.path().join("keys");

@@ -135,6 +135,7 @@ fn registration_states(agents: &Agents) -> Vec<String> {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn an_external_drive_recovers_from_lost_reservations_without_fencing_an_agent() {
     let folder = folder();
     let agents = cluster(folder.path(), 3, 128);

@@ -124,21 +124,25 @@ fn capture_and_lose_a_network(transport: Transport) {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn tls_hides_the_data_and_outlives_one_of_two_networks() {
     capture_and_lose_a_network(Transport::Tls);
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn quic_hides_the_data_and_outlives_one_of_two_networks() {
     capture_and_lose_a_network(Transport::Quic);
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn tcp_shows_the_data_and_outlives_one_of_two_networks() {
     capture_and_lose_a_network(Transport::Tcp);
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn enabling_security_waits_for_the_transport_and_replaces_associations_without_losing_one() {
     let (directory, networks) = (folder(), [Network::new()]);
     let mut agents = configured_agents(directory.path(), 3, |_, nvme, fabric| {

@@ -74,6 +74,7 @@ fn drives_have(agents: &Agents, text: &[u8]) -> bool {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn filters_stay_with_a_volume_through_a_takeover_a_clone_and_a_restore() {
     let folder = folder();
     let (mut agents, _) = cluster(folder.path());
@@ -137,6 +138,7 @@ fn filters_stay_with_a_volume_through_a_takeover_a_clone_and_a_restore() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_volume_is_never_served_without_its_filters() {
     let folder = folder();
     let (mut agents, key_file) = cluster(folder.path());

@@ -22,6 +22,7 @@ fn left_for_hosts(agents: &Agents) -> Option<f64> {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_full_pool_refuses_what_needs_space_and_takes_it_again_after_trim() {
     let folder = folder();
     let agents = cluster(folder.path(), 6, 128);
@@ -98,7 +99,7 @@ fn a_full_pool_refuses_what_needs_space_and_takes_it_again_after_trim() {
 const WRITERS: u64 = 8;
 
 #[test]
-#[ignore = "takes minutes; `.ci/full soak` runs it"]
+#[ignore = ".ci/full soak"]
 fn a_small_pool_survives_five_times_its_capacity_and_kills_at_80_percent_full() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 7, 72);

@@ -164,26 +164,31 @@ fn in_a_secure_cluster(transport: Transport) {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn writes_in_the_sockets_of_a_paused_owner_never_land() {
     in_a_large_cluster(OWNER);
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn writes_in_the_sockets_of_a_paused_forwarder_never_land() {
     in_a_large_cluster(FORWARDER);
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn writes_held_up_in_tls_never_land() {
     in_a_secure_cluster(Transport::Tls);
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn writes_held_up_in_quic_never_land() {
     in_a_secure_cluster(Transport::Quic);
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn writes_held_up_in_tcp_never_land() {
     in_a_secure_cluster(Transport::Tcp);
 }

@@ -22,6 +22,7 @@ pub(crate) fn serves(path: &Path) -> bool {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_guest_finds_its_volume_after_its_agent_was_killed_until_it_is_detached() {
     let folder = tempfile::tempdir().unwrap();
     let mut agents = cluster(folder.path(), 3, 256);

@@ -55,6 +55,7 @@ fn wait_until_accepted(agents: &Agents, command: &[&str]) {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_rebuild_waits_for_a_spare_node_and_then_frees_the_lost_one_while_the_volume_is_idle() {
     let directory = folder();
     let mut agents = cluster(directory.path(), 4, 128);
@@ -103,6 +104,7 @@ fn a_rebuild_waits_for_a_spare_node_and_then_frees_the_lost_one_while_the_volume
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_restart_copies_nothing_and_a_new_geometry_survives_a_takeover_halfway() {
     let directory = folder();
     let mut agents = agents(directory.path(), 5, 128);

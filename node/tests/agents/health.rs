@@ -122,6 +122,7 @@ fn a_volume_goes_from_healthy_to_lost_and_back_as_its_drives_go() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_dead_external_drive_is_unreachable_and_gets_no_new_chunks() {
     let folder = folder();
     let agents = cluster(folder.path(), 3, 128);
@@ -189,6 +190,7 @@ fn fill(agents: &Agents, subnqn: &Nqn, first_chunk: u64) -> u64 {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn hosts_can_write_the_stated_capacity() {
     let folder = folder();
     let agents = cluster(folder.path(), 3, 128);
@@ -200,6 +202,7 @@ fn hosts_can_write_the_stated_capacity() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn garbage_counts_neither_as_data_nor_against_the_stated_capacity() {
     const CHUNKS: u64 = 256;
     let folder = folder();
@@ -229,6 +232,7 @@ fn garbage_counts_neither_as_data_nor_against_the_stated_capacity() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn the_series_of_a_volume_follow_its_owner_and_end_with_it() {
     let folder = folder();
     let agents = cluster(folder.path(), 3, 128);
@@ -294,6 +298,7 @@ fn the_series_of_a_volume_follow_its_owner_and_end_with_it() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_leader_that_survives_alone_stops_exporting_health() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 3, 128);

@@ -116,6 +116,7 @@ fn labels(agents: &Agents) -> Vec<String> {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_host_needs_its_secret_on_every_path_and_keeps_working_through_a_rotation() {
     let folder = folder();
     let agents = cluster(folder.path(), 3, 128);
@@ -296,6 +297,7 @@ fn wait_for_registrations(agents: &Agents) {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn an_external_drive_authenticates_and_a_recovery_serves_no_host_without_its_secret() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 3, 128);

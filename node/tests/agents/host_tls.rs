@@ -86,6 +86,7 @@ fn try_connect(
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_host_with_a_key_connects_only_with_it_and_only_in_its_own_name() {
     const OTHER: &str = "nqn.2014-08.org.example:other";
     let folder = folder();

@@ -11,6 +11,7 @@ use crate::common::binary;
 
 /// The signal arrives while the demo forms its cluster, when its thread is blocked on child commands.
 #[test]
+#[ignore = ".ci/full slow"]
 fn an_interrupted_demo_leaves_nothing_behind() {
     let folder = tempfile::tempdir().unwrap();
     let input = folder.path().join("input");

@@ -11,6 +11,7 @@ use crate::common::{HOSTNQN, IO_TIMEOUT, agents, connect, expect_chunk, folder, 
 const DESCRIPTORS: u64 = 256;
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn idle_connections_keep_out_neither_hosts_nor_operators_and_are_closed() {
     let own = getrlimit(Resource::Nofile);
     setrlimit(

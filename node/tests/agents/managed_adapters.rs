@@ -68,6 +68,7 @@ fn refusal(
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn only_administrators_manage_an_adapter_and_only_in_its_directories() {
     let folder = folder();
     let folder = folder.path();

@@ -159,6 +159,7 @@ fn registrations(agents: &Agents) -> (usize, usize) {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn agents_use_few_drives_and_know_only_their_volumes() {
     let folder = folder();
     let mut agents = agents(folder.path(), 3, 256);
@@ -174,7 +175,7 @@ fn agents_use_few_drives_and_know_only_their_volumes() {
 }
 
 #[test]
-#[ignore = "takes minutes; `.ci/full soak` runs it"]
+#[ignore = ".ci/full shipped: the control threads of 48 unoptimised agents need more than two cores"]
 fn a_cluster_of_48_agents_serves_and_heals() {
     let folder = folder();
     let mut agents = agents(folder.path(), 0, 256);

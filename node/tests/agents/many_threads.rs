@@ -25,6 +25,7 @@ fn threads_in_use(agents: &Agents, node: &str) -> BTreeSet<u64> {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn volumes_and_their_clones_spread_over_the_threads_and_fail_over() {
     let folder = folder();
     let mut agents = agents(folder.path(), 0, 1024);
@@ -70,6 +71,7 @@ fn volumes_and_their_clones_spread_over_the_threads_and_fail_over() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn clones_on_all_threads_read_their_base_once() {
     const CLONES: u64 = 20;
     const CHUNKS: u64 = 8;
@@ -134,6 +136,7 @@ fn jobs_run_by_others(agents: &Agents, kind: &str) -> f64 {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn one_volume_uses_all_threads_and_fails_over_under_load() {
     const PLACES: u64 = 32;
     for (transport, options) in [(Transport::Tls, "--compression zstd"), (Transport::Quic, "")] {

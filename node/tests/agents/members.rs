@@ -107,6 +107,7 @@ fn wait_for_log(agents: &Agents, index: usize, text: &str) {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_restored_voter_rejoins_as_a_new_member_and_fences_no_other_agent() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 3, 128);
@@ -164,6 +165,7 @@ fn a_restored_voter_rejoins_as_a_new_member_and_fences_no_other_agent() {
 
 /// The restored voter and one that lags are a majority, and neither has the last committed command.
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_restored_voter_elects_no_leader_that_lacks_committed_entries() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 3, 128);
@@ -201,6 +203,7 @@ fn a_restored_voter_elects_no_leader_that_lacks_committed_entries() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn of_a_server_and_its_clone_only_one_runs() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 3, 128);

@@ -141,6 +141,7 @@ fn a_host_of_a_deleted_volume_cannot_reach_its_successor() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_renamed_volume_keeps_its_nqn_its_data_and_its_guest() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 3, 256);

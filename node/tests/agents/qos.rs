@@ -9,6 +9,7 @@ use weft_proto::units::{Lba, LbaRange};
 use crate::common::{cluster, connect_by, expect_refusal, folder, metric, on_host, run, volume_with};
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_limit_holds_over_three_paths_and_is_changed_online() {
     let folder = folder();
     let agents = cluster(folder.path(), 3, 96);

@@ -102,6 +102,7 @@ pub(crate) fn has_check(agents: &Agents, code: &str) -> bool {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn restored_data_directories_are_noticed_and_recovery_returns_the_newer_writes() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 3, 128);
@@ -268,6 +269,7 @@ fn a_cluster_is_recovered_from_its_drives_alone_with_a_server_missing() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn an_interrupted_recovery_with_a_surviving_member_and_an_external_drive_can_be_run_again() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 3, 128);

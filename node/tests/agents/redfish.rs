@@ -24,6 +24,7 @@ fn links(value: &Value, found: &mut Vec<String>) {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_session_creates_attaches_and_deletes_a_volume_and_every_link_leads_somewhere() {
     let folder = folder();
     let agents = cluster(folder.path(), 3, true, ApiConfig::default());

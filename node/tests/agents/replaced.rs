@@ -159,6 +159,7 @@ fn a_failed_drive_can_be_added_again_and_replaced_while_its_agent_runs() {
 
 /// A killed agent holds the lock until the drive completes its last operation, which may take long.
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_drive_whose_lock_is_held_at_the_start_comes_into_service_later() {
     let folder = tempfile::tempdir().unwrap();
     let mut agents = cluster(folder.path(), 3, 128);

@@ -102,6 +102,7 @@ fn written_volume(directory: &std::path::Path) -> (Agents, Nqn) {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_served_volume_is_salvaged_and_its_lost_nodes_can_be_removed() {
     let directory = folder();
     let (mut agents, subnqn) = written_volume(directory.path());
@@ -153,6 +154,7 @@ fn a_served_volume_is_salvaged_and_its_lost_nodes_can_be_removed() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn neither_the_cache_nor_a_rewrite_hides_the_lost_blocks_of_a_base() {
     let directory = folder();
     let (mut agents, subnqn) = written_volume(directory.path());
@@ -206,6 +208,7 @@ fn neither_the_cache_nor_a_rewrite_hides_the_lost_blocks_of_a_base() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_takeover_that_cannot_fence_is_salvaged_once_the_former_owner_is_stated_to_be_off() {
     // The root has two shards. If they are on the two lost nodes, the next attempt loses another one.
     assert!((1..5).any(salvage_takeover_without));

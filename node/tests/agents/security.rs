@@ -118,6 +118,7 @@ fn under_io(agents: &Agents, subnqn: &Nqn, work: impl FnOnce() + Send) {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn nodes_join_by_an_administrator_or_a_token_and_a_bootstrap_secret_keeps_others_from_them() {
     let directory = folder();
     let mut agents = agents(directory.path(), 4, 128);
@@ -253,6 +254,7 @@ fn an_open_cluster_becomes_secure_under_io() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn certificates_renew_and_rotate_under_io_and_a_cluster_starts_after_all_have_expired() {
     let directory = folder();
     let mut agents = secure_cluster(directory.path(), 4, 128);
@@ -333,6 +335,7 @@ fn certificates_renew_and_rotate_under_io_and_a_cluster_starts_after_all_have_ex
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_secure_cluster_is_recovered_as_a_secure_one() {
     let directory = folder();
     let mut agents = secure_cluster(directory.path(), 3, 128);

@@ -61,9 +61,11 @@ fn a_server_that_was_set_up_notifies_systemd_and_has_a_heap_without_huge_pages()
             .find(|line| line.starts_with("THP_enabled"))
             .map(str::to_owned)
     };
+    // Not this process: it may have linked the allocator, which turns huge pages off until `weft_node::main` runs.
+    let parent = format!("/proc/{}/status", std::os::unix::process::parent_id());
     assert_eq!(
         huge_pages(process("status")),
-        huge_pages(fs::read_to_string("/proc/self/status").unwrap())
+        huge_pages(fs::read_to_string(parent).unwrap())
     );
     assert!(
         !process("smaps")

@@ -80,6 +80,7 @@ async fn access(host: &Multipath) -> [bool; 2] {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn hosts_on_different_paths_count_up_one_block_while_owners_die() {
     let directory = folder();
     let mut agents = cluster(directory.path(), 4, 256);
@@ -159,6 +160,7 @@ fn hosts_on_different_paths_count_up_one_block_while_owners_die() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn reservations_hold_over_every_path_and_through_moves_takeovers_and_restarts() {
     use ReservationType as Type;
 

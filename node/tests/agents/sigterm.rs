@@ -42,6 +42,7 @@ fn stop_leader_and_owner(agents: &mut Agents) -> Result<(), String> {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn sigterm_moves_volumes_and_leadership_without_a_failover_or_an_io_error() {
     let directory = folder();
     let mut agents = cluster(directory.path(), 3, 256);
@@ -77,6 +78,7 @@ fn sigterm_moves_volumes_and_leadership_without_a_failover_or_an_io_error() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_whole_cluster_stops_on_sigterm_and_serves_again() {
     let directory = folder();
     let mut agents = cluster(directory.path(), 3, 256);

@@ -85,6 +85,7 @@ fn a_snapshot_keeps_its_contents_through_takeover_rebuild_and_revert() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_group_on_different_owners_has_no_gap_in_dependent_writes() {
     let folder = folder();
     let agents = cluster(folder.path(), 3, 384);
@@ -131,6 +132,7 @@ fn a_group_on_different_owners_has_no_gap_in_dependent_writes() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn clones_run_on_other_servers_and_come_back_with_their_base_in_a_recovery() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 3, 256);
@@ -211,6 +213,7 @@ fn clones_run_on_other_servers_and_come_back_with_their_base_in_a_recovery() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn deleting_snapshots_frees_a_pool_that_they_have_filled() {
     let folder = folder();
     let agents = cluster(folder.path(), 3, 96);

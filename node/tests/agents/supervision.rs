@@ -54,6 +54,7 @@ fn expect_restart(agents: &Agents, directory: &Path, node: usize, task: &str) {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn an_agent_restarts_after_a_panic_in_any_vital_task() {
     let directory = folder();
     let mut agents = start(directory.path(), 1);
@@ -216,6 +217,7 @@ fn sigterm_between_a_panic_and_the_restart_stops_the_agent() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn an_adapter_keeps_its_other_guests_through_a_panic() {
     let directory = folder();
     let agents = start(directory.path(), 3);

@@ -19,6 +19,7 @@ fn sha256(bytes: &[u8]) -> Value {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn an_image_comes_back_as_it_went_in_through_files_and_pipes() {
     let folder = folder();
     let agents = cluster(folder.path(), 3, 192);

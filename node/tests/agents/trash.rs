@@ -6,6 +6,7 @@ use crate::common::{attach, cluster, expect_refusal, folder, run, volume_with};
 use crate::recovery::{expect, write};
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_pool_with_a_trash_keeps_deleted_volumes_for_its_period() {
     let folder = folder();
     let agents = cluster(folder.path(), 3, 128);

@@ -21,6 +21,7 @@ fn expect_settings(agents: &Agents, volume: &str, mib: u64, compression: &str, w
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn one_bad_field_changes_nothing_and_a_good_request_changes_all() {
     let folder = folder();
     let agents = cluster(folder.path(), 3, true, ApiConfig::default());

@@ -27,6 +27,7 @@ fn snapshots(agents: &Agents) -> Vec<String> {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn automatic_snapshots_go_with_their_claim() {
     let folder = folder();
     let agents = common::cluster(folder.path(), 3, 512);

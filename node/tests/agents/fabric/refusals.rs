@@ -153,6 +153,7 @@ async fn expect_refusal(
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn only_members_in_their_own_name_reach_drives_and_owners() {
     let directory = folder();
     let mut agents = configured_agents(directory.path(), 4, |node, nvme, fabric| {

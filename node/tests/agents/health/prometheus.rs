@@ -99,7 +99,7 @@ fn has(alerts: &BTreeSet<String>, start: &str) -> bool {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = ".ci/full alerts: needs prometheus"]
 fn a_live_prometheus_raises_the_alerts() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 3, 128);

@@ -27,6 +27,7 @@ fn write(
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_neighbours_garbage_is_free_space_and_a_full_pool_takes_overwrites() {
     let directory = folder();
     let agents = cluster(directory.path(), 3, 96);
@@ -53,6 +54,7 @@ fn a_neighbours_garbage_is_free_space_and_a_full_pool_takes_overwrites() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_quota_stops_new_data_and_a_deleted_branch_point_returns_its_space() {
     let directory = folder();
     let agents = cluster(directory.path(), 3, 256);

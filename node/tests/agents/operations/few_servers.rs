@@ -85,6 +85,7 @@ fn three_servers_lose_one_after_another_was_away_under_writes() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn two_servers_and_a_witness_survive_each_of_the_three() {
     let directory = folder();
     let mut agents = servers(directory.path(), &[2, 2, 0]);
@@ -132,6 +133,7 @@ fn recovery_does_not_take_the_stale_one_of_two_servers_for_current() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn recovery_returns_what_one_server_wrote_alone_although_it_has_lost_a_drive() {
     let directory = folder();
     let mut agents = servers(directory.path(), &[2, 2, 0]);
@@ -206,6 +208,7 @@ fn recovery_does_not_drop_a_volume_that_only_the_missing_server_knows() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn recovery_does_not_count_missing_drives_that_hold_no_data() {
     let directory = folder();
     let mut agents = servers(directory.path(), &[1, 1, 1, 1, 1]);
@@ -233,6 +236,7 @@ fn recovery_does_not_count_missing_drives_that_hold_no_data() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_new_code_for_an_unavailable_volume_says_that_it_waits() {
     let directory = folder();
     let mut agents = servers(directory.path(), &[1, 1, 1]);
@@ -249,6 +253,7 @@ fn a_new_code_for_an_unavailable_volume_says_that_it_waits() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn one_server_grows_to_three_and_is_then_lost() {
     let directory = folder();
     let mut agents = servers(directory.path(), &[3]);

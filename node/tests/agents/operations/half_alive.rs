@@ -6,6 +6,7 @@ use super::{eventually, expect, json};
 use crate::common::{cluster, folder, serves, volume_with};
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_pause_within_the_node_timeout_is_no_failure_and_three_crashes_are_flapping() {
     let directory = folder();
     let mut agents = cluster(directory.path(), 3, 128);

@@ -8,6 +8,7 @@ use super::{Follower, eventually, expect, json, verify_data, write_data};
 use crate::common::{agents, folder, volume_with};
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn nodes_are_drained_and_lost_and_the_volume_is_reencoded() {
     let folder = folder();
     let mut agents = agents(folder.path(), 6, 128);

@@ -13,6 +13,7 @@ fn field(list: &Value, name: &str) -> Vec<Value> {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn labels_select_volumes_for_lists_groups_and_schedules_also_after_a_restart() {
     let directory = folder();
     let mut agents = cluster(directory.path(), 3, 512);

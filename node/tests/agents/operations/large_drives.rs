@@ -4,6 +4,7 @@ use super::{eventually, expect, verify_data, write_data};
 use crate::common::{cluster, folder, volume_with};
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_recovery_does_not_read_empty_terabytes() {
     let directory = folder();
     let mut agents = cluster(directory.path(), 3, 4 << 20);

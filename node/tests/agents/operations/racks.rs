@@ -4,6 +4,7 @@ use super::{eventually, expect, verify_data, write_data};
 use crate::common::{agents, attach, folder, rewrite_config};
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_pool_of_racks_serves_through_the_loss_of_a_rack() {
     let directory = folder();
     let mut agents = agents(directory.path(), 6, 256);

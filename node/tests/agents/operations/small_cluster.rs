@@ -7,6 +7,7 @@ use crate::common::{cluster, folder, volume_with};
 use weft_node::local_cluster::Agents;
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_cluster_of_three_is_set_up_restarted_and_lost_with_truthful_output() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 3, 128);

@@ -24,6 +24,7 @@ fn unpack(path: &Path) -> BTreeMap<String, String> {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_bundle_has_every_agents_log_and_no_secret_and_needs_no_leader() {
     let directory = folder();
     let mut agents = secure_cluster(directory.path(), 3, 256);

@@ -38,6 +38,7 @@ fn servers(
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_volume_writes_through_a_fast_pool_and_moves_to_rotating_drives_behind_a_read_cache() {
     let directory = folder();
     let agents = servers(
@@ -107,7 +108,7 @@ fn a_volume_writes_through_a_fast_pool_and_moves_to_rotating_drives_behind_a_rea
 }
 
 #[test]
-#[ignore = "freed space waits for up to a minute"]
+#[ignore = ".ci/full soak: freed space waits for up to a minute"]
 fn the_space_of_a_deleted_volume_is_deallocated() {
     let directory = folder();
     let agents = servers(directory.path(), &[Media::default()], |config| {
@@ -139,6 +140,7 @@ fn the_space_of_a_deleted_volume_is_deallocated() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_fast_pool_that_has_lost_too_many_drives_is_bypassed() {
     let directory = folder();
     let agents = servers(directory.path(), &[Media::SCM, Media::LARGE_QLC], |_| ());
@@ -163,6 +165,7 @@ fn a_fast_pool_that_has_lost_too_many_drives_is_bypassed() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn health_tells_why_a_drive_keeps_its_class() {
     let directory = folder();
     let mut agents = servers(directory.path(), &[Media::LARGE_QLC], |_| ());
@@ -202,6 +205,7 @@ fn a_replacement_at_a_configured_path_gets_the_configured_class() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_recovery_counts_the_missing_drives_of_the_pool_that_a_volume_leaves() {
     let directory = folder();
     let mut agents = servers(directory.path(), &[Media::default(), Media::LARGE_QLC], |_| ());

@@ -12,6 +12,7 @@ use crate::common::{HOSTNQN, agents, attach, cluster, folder};
 use crate::recovery::{expect as expect_data, write};
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn an_export_is_of_one_moment_and_fails_without_its_hold() {
     let directory = folder();
     let agents = cluster(directory.path(), 3, 192);
@@ -120,6 +121,7 @@ fn volumes_of_one_name_keep_their_own_backups() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn scheduled_backups_of_a_secure_cluster_survive_their_runner_and_report_a_missing_disk() {
     let directory = folder();
     let location = directory.path().join("nas");

@@ -76,6 +76,7 @@ fn expect_denied<T: std::fmt::Debug>(result: Result<T, ClientError>, expected: &
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn every_caller_without_the_right_is_refused_logged_and_counted() {
     let directory = folder();
     let mut agents = secure_cluster(directory.path(), 4, 128);

@@ -489,6 +489,7 @@ fn a_snapshot_copies_nothing_and_returns_what_it_alone_holds_in_any_order() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_pool_that_snapshots_have_filled_takes_writes_again_when_they_are_deleted() {
     let mut spec = spec(2, 1);
     (spec.drive.size_mib, spec.metadata.reserve_mib) = (12, 3);

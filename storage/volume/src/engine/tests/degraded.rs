@@ -402,6 +402,7 @@ fn writes_go_on_when_drives_come_back_after_too_many_were_away() {
 /// What a drive writes elsewhere lands over its other blocks: of any stripe two columns are wrong at most, on the one
 /// drive.
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_drive_that_misdirects_writes_costs_no_read() {
     for seed in 0..300 {
         let world = World::new(seed);

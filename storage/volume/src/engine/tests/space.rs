@@ -21,6 +21,7 @@ pub(super) fn tight() -> Settings {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_pool_at_eighty_percent_takes_five_times_its_size_in_overwrites() {
     // 6 drives of 24 MiB, of which user bands may take 18 on each: 4 columns of data, less a row in 33 for headers.
     let mut fixture = Fixture::with(6, 24, GEOMETRY, 256 * MIB, tight());

@@ -608,6 +608,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, max_shrink_iters: 4000, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = ".ci/full slow"]
     fn the_map_agrees_with_a_btreemap_through_everything(
         ops in prop::collection::vec(op(), 1..80),
         cache_pages in 1usize..12,
