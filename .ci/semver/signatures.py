@@ -34,6 +34,13 @@ def members(kind: str, inner: Any) -> list[int]:
     return found
 
 
+def is_promised(item: Json) -> bool:
+    """Returns whether an item is public, visible, and not behind the feature `testing`."""
+    attributes = str(item["attrs"])
+    is_exempt = "doc(hidden)" in attributes or 'name: "feature", value: Some("testing")' in attributes
+    return item["visibility"] in ("public", "default") and not is_exempt
+
+
 class Api:
     """The public items of a workspace, by kind and importable path."""
 
@@ -59,8 +66,9 @@ class Api:
     def children(self, crate: Json, parent: Json) -> Iterator[tuple[Json, Json, str]]:
         ((kind, inner),) = parent["inner"].items()
         for member in members(kind, inner):
-            item = crate["index"][str(member)]
-            if item["visibility"] not in ("public", "default") or "doc(hidden)" in str(item["attrs"]):
+            # Without --document-private-items, rustdoc leaves private and hidden members out of the index.
+            item = crate["index"].get(str(member))
+            if item is None or not is_promised(item):
                 continue
             if use := item["inner"].get("use"):
                 if target := self.definitions.get(definition(crate, use["id"])):
