@@ -162,7 +162,7 @@ mod tests {
         let is_current = std::fs::read_to_string(path).is_ok_and(|known| known == document);
         assert!(
             is_current,
-            "rewrite management/api/openapi.json with `WEFT_BLESS=1 cargo test -p weft-api`"
+            "rewrite management/api/openapi.json with `WEFT_BLESS=1 .ci/quick api`"
         );
     }
 

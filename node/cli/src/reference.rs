@@ -9,7 +9,7 @@ use clap::{Arg, Command, CommandFactory as _};
 use super::exit::Exit;
 use crate::args::{Cli, ENVIRONMENT};
 
-const REGENERATE: &str = "WEFT_BLESS=1 cargo test -p weft-cli --lib reference";
+const REGENERATE: &str = "WEFT_BLESS=1 .ci/quick cli --lib reference";
 
 #[test]
 fn the_command_reference_is_current() {
