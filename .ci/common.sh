@@ -1,20 +1,30 @@
 # shellcheck shell=bash
 # What the scripts in .ci share. Sourced from the repository's root.
 export CARGO_TERM_COLOR=never
-if [ -n "${CI:-}" ]; then
-  # A clean clone is built once. One codegen unit is less work in all, and there are more crates than cores. Backtraces
-  # keep their function names without debug information.
-  export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1 CARGO_PROFILE_DEV_DEBUG=false
-fi
 # Binaries are expected where the repository's own settings put them.
 unset CARGO_TARGET_DIR RUSTFLAGS
 
-# The tests on real agents that have their own parts in .ci/full.
-# shellcheck disable=SC2034
-SKIP_LONG_TESTS=(--skip a_live_prometheus --skip a_real_s3_server --skip a_small_pool_survives --skip a_cluster_of_48_agents
-  --skip the_space_of_a_deleted_volume --skip an_adapter_runs_128_controllers)
+# section NAME: prints the time that the previous section took, and starts the next.
+section() {
+  end_section
+  section_name=$*
+  section_start=$SECONDS
+  printf '\n=== %s\n' "$section_name"
+}
 
-section() { printf '\n=== %s (%s s)\n' "$*" "$SECONDS"; }
+end_section() {
+  [ -z "${section_name:-}" ] || printf -- '--- %s: %s s\n' "$section_name" $((SECONDS - section_start))
+  section_name=
+}
+
+# tests_of PART: prints the names of the tests that are marked `#[ignore = ".ci/full PART"]`. PART is a regular expression.
+tests_of() {
+  git grep --untracked -h -A3 -E "^ *#\[ignore = \"\.ci/full ($1)[\":]" -- '*.rs' |
+    awk '/#\[ignore/ { marked = 1 } marked && match($0, /fn [a-z0-9_]+/) { print substr($0, RSTART + 3, RLENGTH - 3); marked = 0 }'
+}
+
+# skip_tests_of PART: prints the options that make a test binary skip those tests.
+skip_tests_of() { tests_of "$1" | sed 's/^/--skip=/'; }
 
 # need COMMAND PACKAGE: installs the Debian package unless the command exists.
 need() {
@@ -23,9 +33,8 @@ need() {
   DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$2"
 }
 
-# Builds weft, sim, chaos and guest into build/debug, with the features of the test build. `cargo build` would choose
-# others, and build every dependency again.
-build_tools() { cargo test --workspace --locked --no-run --quiet; }
+# Builds weft, sim, chaos, weft-chaos and guest into build/debug. The features are those of the test build.
+build_tools() { cargo build --workspace --bins --locked --quiet; }
 
 # python_tools NAME REQUIREMENT...: installs them into a virtual environment of that name, and puts that on the path.
 python_tools() {
@@ -85,19 +94,26 @@ as_clippy() {
   CLIPPY_ARGS=${CLIPPY_ARGS--D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__} "$@"
 }
 
-# run_parts PART...: calls the function `part_PART` for each argument, or for each of PARTS if there is none.
-run_parts() {
+# check_parts PART...: exits unless each argument has a function `part_PART`.
+check_parts() {
   local part
-  # shellcheck disable=SC2153
-  [ $# -gt 0 ] || set -- "${PARTS[@]}"
   for part in "$@"; do
     declare -F "part_$part" > /dev/null || {
+      # shellcheck disable=SC2153
       echo "there is no part \`$part\`; the parts are: ${PARTS[*]}" >&2
       exit 2
     }
   done
+}
+
+# run_parts PART...: calls the function `part_PART` for each argument, or for each of PARTS if there is none.
+run_parts() {
+  local part
+  [ $# -gt 0 ] || set -- "${PARTS[@]}"
+  check_parts "$@"
   for part in "$@"; do
     section "$part"
     "part_$part"
   done
+  end_section
 }
