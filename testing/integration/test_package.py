@@ -98,6 +98,12 @@ def test_the_manual_leads_from_nothing_to_a_mounted_volume(package, tmp_path):
             "bash -n /usr/share/bash-completion/completions/weft; ls /usr/share/man/man1/weft-volume-create.1.gz"
         )
 
+        # The chaos page's command, with a shorter and smaller load.
+        page = (TOP / "docs/operating/chaos.md").read_text()
+        line = re.search(r"^sudo weft-chaos --cluster .*", page, re.M)[0].replace("--duration 10m", "--duration 10s")
+        assert first.shell(f"{line} --data 8MiB").splitlines()[-1].startswith("passed: ")
+        first.shell("ls /usr/share/man/man1/weft-chaos.1.gz")
+
         # A new package restarts nothing, and a reload passes the adapter's guests on within its service.
         first.shell("systemctl start weft-adapter")
         first.shell("weft volume create vm --size 1GiB --ec 2+1")
