@@ -19,6 +19,9 @@ const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// A former member on the same files may still be closing them.
 const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 
+/// The file in a database's directory that sled syncs when the database is closed.
+const LOG_FILE: &str = "db";
+
 /// The directories in which a write has failed. This process opens no database there again, since each failure leaks one
 /// and a member on a full disk is restarted repeatedly.
 static FAILED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
@@ -42,6 +45,46 @@ struct Database {
     number: u64,
     tree: sled::Tree,
     _database: sled::Db,
+    log: File,
+}
+
+impl Database {
+    /// Must succeed before the database is dropped. sled 0.34.7 panics if its own sync fails then (`Log::drop`).
+    fn sync(&self) -> sled::Result<()> {
+        self.tree.flush()?;
+        Ok(self.log.sync_all()?)
+    }
+}
+
+impl Directory {
+    /// Runs `write`, unless a write has failed. A failure discards the database.
+    fn write(&self, current: &mut Option<Database>, write: impl FnOnce(&Database) -> sled::Result<()>) {
+        let Some(database) = &*current else { return };
+        let Err(error) = write(database) else { return };
+        let number = database.number;
+        tracing::warn!(
+            %error,
+            directory = %self.names.directory.display(),
+            "cannot write the cached metadata state; continuing without it until the agent restarts"
+        );
+        // sled 0.34.7 keeps its log reservation if it cannot write a large value (`Log::reserve_inner`). Closing the
+        // database would wait for that forever, holding a lock that all databases of the process share.
+        std::mem::forget(current.take());
+        failed().insert(self.names.directory.clone());
+        if let Err(error) = self.names.discard(number) {
+            tracing::warn!(%error, "cannot remove the cached metadata state");
+        }
+    }
+
+    fn current(&self) -> MutexGuard<'_, Option<Database>> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Directory {
+    fn drop(&mut self) {
+        self.write(&mut self.current(), Database::sync);
+    }
 }
 
 impl Files {
@@ -72,42 +115,24 @@ impl Files {
 
     /// The tree for reading, unless a write has failed.
     pub(super) fn tree(&self) -> Option<sled::Tree> {
-        self.current().as_ref().map(|database| database.tree.clone())
+        self.0.current().as_ref().map(|database| database.tree.clone())
     }
 
     /// Runs `write`, unless one has failed. A failure discards the database, and the member continues without one.
     pub(super) fn write(&self, write: impl FnOnce(&sled::Tree) -> sled::Result<()>) {
-        let mut current = self.current();
-        let Some(database) = &*current else { return };
-        let Err(error) = write(&database.tree) else { return };
-        let names = &self.0.names;
-        let number = database.number;
-        tracing::warn!(
-            %error,
-            directory = %names.directory.display(),
-            "cannot write the cached metadata state; continuing without it until the agent restarts"
-        );
-        // sled 0.34.7 keeps its log reservation if it cannot write a large value (`Log::reserve_inner`). Closing the
-        // database would wait for that forever, holding a lock that all databases of the process share.
-        std::mem::forget(current.take());
-        failed().insert(names.directory.clone());
-        if let Err(error) = names.discard(number) {
-            tracing::warn!(%error, "cannot remove the cached metadata state");
-        }
+        self.0
+            .write(&mut self.0.current(), |database| write(&database.tree));
     }
 
     /// Replaces the database with an empty one.
     pub(super) fn replace(&self) -> io::Result<()> {
-        let mut current = self.current();
+        let mut current = self.0.current();
+        self.0.write(&mut current, Database::sync);
         let Some(current) = &mut *current else {
             return Ok(());
         };
         *current = self.0.names.open(current.number + 1)?;
         self.0.names.remove_all_but(current.number)
-    }
-
-    fn current(&self) -> MutexGuard<'_, Option<Database>> {
-        self.0.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -167,6 +192,7 @@ impl Names {
                 number,
                 tree: database.open_tree(TREE)?,
                 _database: database,
+                log: File::open(self.path(number).join(LOG_FILE))?,
             })
         };
         with_patience(|| {
@@ -239,6 +265,22 @@ mod tests {
         let files = Files::open(directory.path()).unwrap();
         assert!(files.tree().unwrap().is_empty());
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn a_database_that_cannot_be_synced_is_discarded_instead_of_closed() {
+        let endings: [fn(Files); 2] = [drop, |files| files.replace().unwrap()];
+        for end in endings {
+            let directory = tempfile::tempdir().unwrap();
+            let files = Files::open(directory.path()).unwrap();
+            files.write(|tree| tree.insert("key", "value").map(drop));
+            // Linux refuses to sync this device.
+            files.0.current().as_mut().unwrap().log = File::open("/dev/null").unwrap();
+            end(files);
+
+            assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
+            assert!(Files::open(directory.path()).unwrap().tree().is_none());
+        }
     }
 
     #[test]
