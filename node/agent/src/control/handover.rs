@@ -22,6 +22,9 @@ use super::Membership;
 /// Kubernetes allows by default; systemd allows 90.
 const MOVES_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// How long the transfers of the leadership may take in all.
+const LEADERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// How long to look for a leader. Guessed: several elections. The last nodes of a cluster that is being shut down find
 /// none.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -51,16 +54,13 @@ pub(super) async fn hand_over(membership: &Membership) {
         .with_deadline(LEADER_TIMEOUT)
         .for_shutdown();
     let moves = tokio::time::timeout(MOVES_TIMEOUT, move_volumes(&client, node)).await;
-    let (moved, map) = match moves.context("the moves timed out") {
+    let moved = match moves.context("the moves timed out") {
         Ok(Ok(done)) => done,
         Ok(Err(error)) | Err(error) => {
             tracing::warn!(
                 "hand-over incomplete; volumes that are still owned here will fail over: {error:#}"
             );
-            let Some(service) = &membership.service else {
-                return;
-            };
-            (0, ClusterMap::clone(&service.local_map().borrow()))
+            0
         }
     };
     if moved > 0 {
@@ -68,10 +68,11 @@ pub(super) async fn hand_over(membership: &Membership) {
         tokio::time::sleep(PATH_SWITCH_GRACE).await;
     }
     if let Some(service) = membership.service.as_ref().filter(|service| service.is_leader()) {
-        match service
-            .transfer_leadership(peers(&client, &map, node).await.available)
-            .await
-        {
+        let available = || async {
+            let map = ClusterMap::clone(&service.local_map().borrow());
+            peers(&client, &map, node).await.available
+        };
+        match pass_on(available, |eligible| service.transfer_leadership(eligible)).await {
             Some(leader) => tracing::info!(node = %leader, "Raft leadership handed over"),
             None => {
                 tracing::warn!("Raft leadership not handed over; the remaining voters must elect a leader")
@@ -80,8 +81,30 @@ pub(super) async fn hand_over(membership: &Membership) {
     }
 }
 
-/// Returns when the node owns no volume and the new owners serve: how many moved, and the map that shows it.
-async fn move_volumes(client: &MetadataClient, node: NodeId) -> anyhow::Result<(usize, ClusterMap)> {
+/// Offers the leadership to the available nodes, and after a failure to the nodes that have become available since.
+/// Returns the new leader.
+async fn pass_on<A, T>(available: impl Fn() -> A, transfer: impl Fn(BTreeSet<NodeId>) -> T) -> Option<NodeId>
+where
+    A: Future<Output = BTreeSet<NodeId>>,
+    T: Future<Output = Option<NodeId>>,
+{
+    let mut untried = available().await;
+    let mut tried = BTreeSet::new();
+    let attempts = async {
+        while !untried.is_empty() {
+            tried.extend(&untried);
+            if let Some(leader) = transfer(untried).await {
+                return Some(leader);
+            }
+            untried = &available().await - &tried;
+        }
+        None
+    };
+    tokio::time::timeout(LEADERSHIP_TIMEOUT, attempts).await.ok()?
+}
+
+/// Returns the number of moved volumes, when the node owns no volume and the new owners serve.
+async fn move_volumes(client: &MetadataClient, node: NodeId) -> anyhow::Result<usize> {
     let mut leaving: BTreeSet<VolumeId> = BTreeSet::new();
     let is_here = |volume: &Volume| match volume.phase {
         Phase::Recovering { owner, .. } | Phase::Serving { owner } => owner.node == node,
@@ -105,7 +128,7 @@ async fn move_volumes(client: &MetadataClient, node: NodeId) -> anyhow::Result<(
         leaving.extend(owned.iter().map(|volume| volume.id));
         let mut moved = leaving.iter().filter_map(|volume| map.volumes.get(volume));
         if owned.is_empty() && !moved.any(|volume| matches!(volume.phase, Phase::Recovering { .. })) {
-            return Ok((leaving.len(), map));
+            return Ok(leaving.len());
         }
         // A move whose target goes down is withdrawn by the owner, and planned again here.
         if owned.iter().any(|volume| volume.move_to.is_none()) {
@@ -149,4 +172,51 @@ async fn peers(client: &MetadataClient, map: &ClusterMap, own: NodeId) -> Peers 
         }
     }
     peers
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::future::ready;
+
+    use super::*;
+
+    /// Runs [`pass_on`] with these answers about the available nodes, of which only `alive` accepts a transfer. Returns the
+    /// new leader and each offer.
+    async fn offers(answers: &[&[u32]], alive: u32) -> (Option<NodeId>, Vec<Vec<u32>>) {
+        let answers = RefCell::new(answers.iter());
+        let offers = RefCell::new(Vec::new());
+        let available = || {
+            ready(
+                answers
+                    .borrow_mut()
+                    .next()
+                    .unwrap()
+                    .iter()
+                    .map(|id| NodeId(*id))
+                    .collect(),
+            )
+        };
+        let transfer = |eligible: BTreeSet<NodeId>| {
+            offers
+                .borrow_mut()
+                .push(eligible.iter().map(|node| node.0).collect());
+            ready(eligible.get(&NodeId(alive)).copied())
+        };
+        (pass_on(available, transfer).await, offers.take())
+    }
+
+    #[tokio::test]
+    async fn leadership_goes_to_a_voter_that_returned_during_a_failed_transfer() {
+        assert_eq!(
+            offers(&[&[2], &[2, 3]], 3).await,
+            (Some(NodeId(3)), vec![vec![2], vec![3]])
+        );
+    }
+
+    #[tokio::test]
+    async fn transfer_ends_at_once_when_no_untried_node_is_left() {
+        assert_eq!(offers(&[&[]], 3).await, (None, vec![]));
+        assert_eq!(offers(&[&[2], &[2]], 3).await, (None, vec![vec![2]]));
+    }
 }
