@@ -1,4 +1,4 @@
-//! What a backup consists of: its manifest, and the index pages that this names.
+//! The structure of a backup: a manifest, and the index pages that the manifest refers to.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,21 +11,21 @@ use weft_proto::compression::Compression;
 use crate::CHUNK_BYTES;
 use crate::codec::Id;
 
-/// Chunks of one index page.
+/// The number of chunks that one index page describes.
 pub(crate) const PAGE_CHUNKS: u64 = 1024;
 
-/// The IDs of a page's chunks.
+/// An index page: the IDs of its chunks.
 pub(crate) type Page = Vec<Id>;
 
-/// Above the largest volume, and low enough that no offset overflows.
+/// The largest size that a manifest may state: above the largest volume, and low enough that no offset overflows.
 const SIZE_BYTES_MAX: u64 = 1 << 50;
 
 /// Identifies a backup in its repository.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BackupName {
-    /// The name that the volume had.
+    /// The volume's name at the time of the backup.
     pub volume: String,
-    /// Unique among the backups of volumes of that name.
+    /// The backup's name, unique among the backups of volumes called `volume`.
     pub name: String,
 }
 
@@ -41,7 +41,7 @@ impl fmt::Display for BackupName {
     }
 }
 
-/// The snapshot that a backup holds, and all that is needed to create its volume again.
+/// Describes the snapshot that a backup holds, with the settings that are needed to recreate the volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Description {
     /// The backup's name.
@@ -55,11 +55,11 @@ pub struct Description {
     pub snapshot_uuid: [u8; 16],
     /// When the snapshot was taken, in seconds since 1970.
     pub created_at: u64,
-    /// Higher for each later snapshot of the volume. It orders the backups.
+    /// Increases with each snapshot of the volume, and so orders the backups.
     pub snapshot_number: u64,
-    /// A multiple of [`CHUNK_BYTES`].
+    /// The volume's size, a multiple of [`CHUNK_BYTES`].
     pub size_bytes: u64,
-    /// The size of the blocks that hosts saw.
+    /// The logical block size that hosts saw.
     pub block_bytes: u32,
     /// The volume's erasure code.
     pub geometry: Geometry,
@@ -75,41 +75,41 @@ pub struct Description {
 /// The cluster that a backup comes from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
-    /// Its name.
+    /// The cluster's name.
     pub cluster: String,
-    /// Its ID.
+    /// The cluster's ID.
     pub cluster_id: String,
-    /// The number of its recoveries.
+    /// The cluster generation: the number of recoveries from the drives.
     pub generation: u64,
-    /// A schedule has made the backup, and may delete it.
+    /// Whether a schedule made the backup, and may therefore delete it.
     pub is_scheduled: bool,
-    /// Its committed uptime in this generation, in seconds. That is current only for a scheduled backup.
+    /// The cluster's committed uptime in this generation, in seconds. The value is current only for a scheduled backup.
     pub uptime: u64,
 }
 
-/// A backup, or as much of one as has been stored.
+/// The record of a complete backup, or of the part of a backup that has been stored so far.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// What it holds.
+    /// The snapshot that the backup holds.
     #[serde(flatten)]
     pub description: Description,
-    /// Where it comes from. Release 0.1 does not record it.
+    /// The cluster that the backup comes from. Manifests of release 0.1 lack this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
-    /// Every chunk was written, even if the repository had it.
+    /// Whether every chunk was written, even if the repository already had the chunk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_full: bool,
-    /// The backup that it was compared with. It does not depend on that one.
+    /// The backup against which the changes were computed. This backup does not depend on its parent.
     pub parent: Option<BackupName>,
-    /// The UUID of the parent's snapshot, which the pages still describe from `done_bytes` on.
+    /// The UUID of the parent's snapshot. From `done_bytes` on, the pages still describe that snapshot.
     pub(crate) since: Option<[u8; 16]>,
     /// Every chunk before this offset has been stored.
     pub done_bytes: u64,
-    /// What was read from the volume.
+    /// Bytes read from the volume.
     pub read_bytes: u64,
-    /// What its chunks have added to the repository.
+    /// Bytes that the backup's chunks have added to the repository.
     pub added_bytes: u64,
-    /// Each with its number, ascending. A page that is missing has only zeroes.
+    /// The IDs of the index pages, by ascending page number. A missing page stands for a range of zeroes.
     #[serde(with = "pairs")]
     pub(crate) pages: BTreeMap<u64, Id>,
 }
@@ -129,7 +129,7 @@ impl Manifest {
         }
     }
 
-    /// Whether both hold one snapshot under one name. The volume's settings may have changed in between.
+    /// Whether both manifests hold the same snapshot under the same name. The volume's settings may differ.
     pub(crate) fn is_same_backup(&self, other: &Self) -> bool {
         let [one, other] = [self, other].map(|manifest| &manifest.description);
         one.name == other.name
@@ -137,13 +137,13 @@ impl Manifest {
             && one.snapshot_uuid == other.snapshot_uuid
     }
 
-    /// Whether a schedule has made it.
+    /// Whether a schedule made the backup.
     #[must_use]
     pub fn is_scheduled(&self) -> bool {
         self.origin.as_ref().is_some_and(|origin| origin.is_scheduled)
     }
 
-    /// Reads a manifest, unless it is malformed.
+    /// Parses a manifest. Returns `None` if it is malformed.
     #[must_use]
     pub fn parse(json: &[u8]) -> Option<Self> {
         let manifest: Self = serde_json::from_slice(json).ok()?;
@@ -163,7 +163,7 @@ impl Manifest {
     }
 }
 
-/// JSON has no numbers as keys.
+/// Serializes the pages as a list of pairs, because the keys of a JSON object cannot be numbers.
 mod pairs {
     use serde::{Deserialize as _, Deserializer, Serializer};
 

@@ -1,5 +1,5 @@
-//! The requests that an adapter takes, on its control socket and over the network. A message is its length as 32 bits,
-//! little-endian, and then JSON.
+//! The requests that an adapter accepts, on its control socket and on its management port. A message is a 32-bit
+//! little-endian length, followed by that many bytes of JSON.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,18 +14,18 @@ use weft_proto::id::{ClusterId, HostId};
 use weft_proto::nqn::Nqn;
 use weft_state::secrets::SecretSet;
 
-/// Longest message: the images of all guests.
+/// The limit on a message. The longest message carries the images (saved state) of all guests to a successor process.
 const MESSAGE_BYTES_MAX: u32 = 256 << 20;
 
 /// The ALPN names of the management port.
 pub const ALPN: &[&[u8]] = &[b"weft-adapter/1"];
 
-/// The only message on a connection to the management port. The reply is a [`Reply`].
+/// The only request on a connection to the management port. The reply is a [`Reply`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ManagementRequest {
     /// The caller's cluster.
     pub cluster: ClusterId,
-    /// The adapter that it is meant for, unless that is being added.
+    /// The ID of the adapter that the request is meant for; `None` while the adapter is being added.
     pub adapter: Option<HostId>,
     /// [`Request::Status`], [`Request::Attach`] or [`Request::Detach`].
     pub request: Request,
@@ -35,11 +35,11 @@ pub struct ManagementRequest {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
-    /// Changes nothing.
+    /// Returns the status, and changes nothing.
     Status,
-    /// For a socket that has this volume already, it renews the secrets and the addresses.
+    /// Attaches a volume. If the socket already serves this volume, updates the secrets and the addresses.
     Attach(Box<Record>),
-    /// Replaces the secrets of an attachment. Its guest notices nothing.
+    /// Replaces the secrets of an attachment without disturbing its guest.
     SetSecrets {
         /// The attachment's host NQN.
         host: Nqn,
@@ -53,19 +53,19 @@ pub enum Request {
         /// The attachment's socket.
         socket: PathBuf,
     },
-    /// Starts a successor.
+    /// Starts a successor: a new adapter process that takes the guests over.
     Upgrade,
-    /// From a successor that reads images up to this version.
+    /// Sent by a successor to take the guests over.
     TakeOver {
-        /// The newest version of images that the successor reads.
+        /// The newest version of guest images (saved state) that the successor can read.
         version: u32,
     },
 }
 
-/// The state after a request, or why it was refused.
+/// The adapter's status after a request, or the reason why the request was refused.
 pub type Reply = Result<Status, String>;
 
-/// What `weft adapter status` prints.
+/// The state of an adapter, as `weft adapter status` prints it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Status {
     /// The adapter's name in host NQNs and messages.
@@ -76,42 +76,42 @@ pub struct Status {
     pub version: String,
     /// The process ID.
     pub process: u32,
-    /// Whether it uses TLS for attachments that have a key. Earlier releases do not.
+    /// Whether the adapter uses TLS for attachments that have a key. Releases without this field do not.
     #[serde(default)]
     pub supports_tls: bool,
-    /// Whether it knows attachments over RDMA. Earlier releases would connect them over TCP.
+    /// Whether the adapter supports attachments over RDMA. Releases without this field would connect them over TCP.
     #[serde(default)]
     pub supports_rdma: bool,
-    /// The threads that serve attachments. Earlier releases report none, and have one.
+    /// The number of threads that serve attachments. Releases without this field have one thread.
     #[serde(default)]
     pub threads: usize,
-    /// Why the last upgrade has failed.
+    /// Why the last upgrade failed.
     pub upgrade_error: Option<String>,
-    /// Its management over the network, if that is configured.
+    /// The state of the management port, if one is configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub management: Option<Management>,
     /// The attachments, ordered by socket.
     pub attachments: Vec<AttachmentStatus>,
 }
 
-/// The state of an adapter's management over the network.
+/// The state of an adapter's management port.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Management {
-    /// Where it listens.
+    /// The address on which the port listens.
     pub address: SocketAddr,
-    /// The directories under which it creates sockets for such requests.
+    /// The directories under which requests on this port may create sockets.
     pub socket_directories: Vec<PathBuf>,
-    /// The control address of the agent on its server.
+    /// The control address of the agent on the adapter's server.
     pub agent: Option<String>,
-    /// Why it cannot listen, or cannot check its callers.
+    /// Why the adapter cannot listen, or cannot authenticate its callers.
     pub error: Option<String>,
 }
 
 impl Management {
-    /// Checks, by its text, that `socket` lies under one of the directories.
+    /// Checks that `socket` lies under one of the socket directories. Examines only the path's text, not the file system.
     ///
     /// # Errors
-    /// A message for the user.
+    /// A message for the user if the socket lies elsewhere.
     pub fn check_socket(&self, socket: &Path) -> Result<(), String> {
         let is_under = |directory: &PathBuf| {
             socket
@@ -126,7 +126,7 @@ impl Management {
         Err(self.outside(socket))
     }
 
-    /// Returns the message for a socket that is not under the directories.
+    /// Returns the error message for a socket that is not under the socket directories.
     #[must_use]
     pub fn outside(&self, socket: &Path) -> String {
         let directories = Vec::from_iter(
@@ -155,25 +155,25 @@ pub struct AttachmentStatus {
     pub protocol: Protocol,
     /// The host NQN with which the adapter connects.
     pub host: Nqn,
-    /// The socket exists.
+    /// Whether the socket is bound.
     pub listening: bool,
     /// Whether a virtual machine is connected.
     pub guest_connected: bool,
-    /// Whether its monitor has stopped the virtio disk, and waits for the commands in flight.
+    /// Whether the virtual machine monitor has stopped the virtio disk, and waits for the commands in flight.
     #[serde(default)]
     pub monitor_waits: bool,
-    /// The transport of its paths.
+    /// The transport of the attachment's paths.
     #[serde(default)]
     pub transport: TransportType,
-    /// The thread that serves it, counted from 0.
+    /// The index of the thread that serves the attachment, counted from 0.
     #[serde(default)]
     pub thread: usize,
-    /// Whether all its traffic with the nodes is encrypted.
+    /// Whether all of the attachment's traffic with the nodes is encrypted.
     #[serde(default)]
     pub encrypted: bool,
-    /// Commands that have no answer yet.
+    /// The number of commands that have not completed.
     pub outstanding: usize,
-    /// Commands that were sent again, since the adapter started.
+    /// The number of commands that were retried since the adapter started.
     pub retries: u64,
     /// The paths to the volume.
     pub paths: Vec<PathStatus>,
@@ -184,13 +184,13 @@ pub struct AttachmentStatus {
 pub struct PathStatus {
     /// The agent's NVMe/TCP address.
     pub address: SocketAddr,
-    /// Whether the path takes commands.
+    /// Whether the path accepts commands.
     pub usable: bool,
-    /// Its access state, or why it is not connected.
+    /// The path's ANA state, or why the path is not connected.
     pub state: String,
 }
 
-/// How a guest finds its volume.
+/// The kind of device as which a guest sees its volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Protocol {
@@ -210,7 +210,7 @@ impl Protocol {
     }
 }
 
-/// One attachment. It is all that the adapter knows of the cluster.
+/// The settings of one attachment. Records are all that the adapter knows about the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The socket to which the guest connects.
@@ -235,28 +235,29 @@ pub struct Record {
     pub hostid: HostId,
     /// The host's secrets, if it has any.
     pub secrets: SecretSet,
-    /// The cluster may not have those secrets yet. A path then does without TLS, and without the controller's proof.
+    /// Whether the cluster may not have `secrets` yet. If so, a path requires neither TLS nor the controller's
+    /// authentication.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub secrets_are_pending: bool,
-    /// The transport that reaches the addresses.
+    /// The transport over which `addresses` are reached.
     #[serde(default, skip_serializing_if = "TransportType::is_tcp")]
     pub transport: TransportType,
-    /// Of all nodes that present the volume.
+    /// The addresses of all nodes that present the volume.
     pub addresses: Vec<SocketAddr>,
-    /// The one of them on this server.
+    /// The member of `addresses` that is on the adapter's own server.
     pub local: Option<SocketAddr>,
-    /// If it was attached over the network: the directories under which the socket must lie, also after a restart.
+    /// For an attachment made over the network: the directories under which the socket must lie, even after a restart.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub confined_to: Vec<PathBuf>,
 }
 
-/// Returns a message as it is sent.
+/// Encodes a message, with its length prefix.
 pub fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
     let json = serde_json::to_vec(message)?;
     Ok([&(json.len() as u32).to_le_bytes()[..], &json].concat())
 }
 
-/// Returns room for the message that has this length.
+/// Returns a zeroed buffer for a message of `length` bytes. Fails if `length` exceeds the limit.
 pub fn room(length: u32) -> io::Result<Vec<u8>> {
     room_within(length, MESSAGE_BYTES_MAX)
 }

@@ -30,13 +30,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for reading an agent's live state.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The same where a slow agent must not be taken for an absent one: longer than the longest node timeout.
+/// Timeout for reading the state where a slow agent must not be mistaken for an absent agent. It exceeds the longest node
+/// timeout.
 const PATIENT_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The live state of an agent.
 ///
-/// It serializes to the JSON tree that the agent sent, including fields of other Weft versions. The methods read the
-/// fields that this version knows.
+/// The value serializes to the JSON tree that the agent sent, including fields of other Weft versions. The methods read
+/// the fields that this version knows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct AgentState(Value);
@@ -78,13 +79,13 @@ impl AgentState {
         self.0["incarnation"].as_str()
     }
 
-    /// The agent's version and commit. The first release does not report it.
+    /// The agent's version and commit. `None` for an agent of the first release.
     #[must_use]
     pub fn version(&self) -> Option<&str> {
         self.0["version"].as_str()
     }
 
-    /// The names of the backup repositories in its configuration, if the caller may know them.
+    /// The names of the backup repositories in the agent's configuration, if the caller may see them.
     pub(crate) fn repositories(&self) -> Option<impl Iterator<Item = &str>> {
         Some(
             self.0["repositories"]
@@ -106,7 +107,7 @@ impl AgentState {
         self.0["stopping"] == true
     }
 
-    /// What keeps the agent from its certificate, or from its part of `weft security enable`.
+    /// Why the agent cannot get its certificate, or cannot do its part of `weft security enable`.
     #[must_use]
     pub fn security_obstacle(&self) -> Option<&str> {
         self.0["security_obstacle"].as_str()
@@ -135,7 +136,7 @@ impl AgentState {
         })
     }
 
-    /// The drives that one of this agent's engines does not use until they respond to a probe.
+    /// The drives that any of this agent's engines avoids until the drive responds to a probe.
     pub(crate) fn failing_drives(&self) -> impl Iterator<Item = DriveId> {
         let volumes = self.0["volumes"].as_object().into_iter().flatten();
         volumes.flat_map(|(_, volume)| {
@@ -164,7 +165,7 @@ impl AgentState {
         }
     }
 
-    /// What the agent knows about the cluster's health without a leader. Older releases do not report it.
+    /// The cluster's health as far as the agent knows it without a leader; `None` if the agent's release does not report it.
     #[must_use]
     pub fn health(&self) -> Option<ClusterHealth> {
         ClusterHealth::deserialize(&self.0["health"]).ok()
@@ -232,7 +233,7 @@ pub(crate) async fn inspect(address: &str, identity: &Identity) -> Result<AgentS
     inspect_within(address, identity, INSPECT_TIMEOUT).await
 }
 
-/// The same, for a caller whose next step depends on the answer.
+/// Like `inspect`, with a long timeout, for a caller whose next step depends on the reply.
 pub(crate) async fn inspect_patiently(address: &str, identity: &Identity) -> Result<AgentState> {
     inspect_within(address, identity, PATIENT_TIMEOUT).await
 }

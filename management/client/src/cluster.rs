@@ -1,4 +1,4 @@
-//! Creating a cluster, joining one, and its overall status.
+//! Creating a cluster, joining a node to a cluster, and reading a cluster's overall status.
 
 use std::collections::BTreeMap;
 
@@ -69,16 +69,16 @@ pub struct ClusterStatus {
     pub volumes: usize,
     /// Names of the volumes that do not serve all their data, because they wait for drives or an owner.
     pub volumes_waiting: Vec<String>,
-    /// Number of volumes of each health that occurs.
+    /// Number of volumes by health. A health that no volume has is left out.
     pub volumes_by_health: BTreeMap<VolumeHealth, usize>,
     /// Capacity of each pool.
     pub pools: Vec<PoolStatus>,
-    /// The verdict and the findings.
+    /// The overall health verdict, and the findings behind it.
     #[serde(flatten)]
     pub health: HealthReport,
     /// The data that is left to move.
     pub recovery: RebuildStatus,
-    /// Host I/O over the last few seconds; `None` if there are volumes and no owner reports it.
+    /// Host I/O over the last few seconds; `None` if there are volumes and no owner reports I/O.
     pub io: Option<IoRates>,
 }
 
@@ -93,7 +93,7 @@ pub struct PoolStatus {
     #[serde(serialize_with = "as_display")]
     #[schemars(with = "String")]
     pub ec: Geometry,
-    /// The level of its failure domains.
+    /// The level of the pool's failure domains.
     #[schemars(with = "String")]
     pub domain: DomainLevel,
     /// Number of failure domains with drives.
@@ -113,52 +113,54 @@ pub struct PoolStatus {
     pub quarantined_bytes: u64,
     /// Space reserved for compaction, takeovers and checkpoints, and below level 7 for rebuilds.
     pub reserved_bytes: u64,
-    /// Host data that the pool can store in all.
+    /// Total host data that the pool can store.
     pub usable_bytes: u64,
     /// Host data that is stored; `None` if the leader's release does not report it.
     pub stored_bytes: Option<u64>,
-    /// The part of `usable_bytes` that a rebuild would need; `None` if the pool plans for none, or has no spare domain.
+    /// The part of `usable_bytes` that a rebuild would need; `None` if the pool plans no rebuild room, or has no spare
+    /// failure domain.
     pub rebuild_room_bytes: Option<u64>,
-    /// Host data that can still be overwritten while one server is down, or one rack where `domain` is that; `None` if the pool would not be writable.
+    /// Host data that can still be overwritten while one server is down, or one rack if `domain` is `rack`; `None` if the
+    /// pool would not be writable then.
     pub outage_bytes: Option<u64>,
-    /// The same after the worst failures that the volumes tolerate.
+    /// Like `outage_bytes`, after the worst failures that the volumes tolerate.
     pub worst_outage_bytes: Option<u64>,
     /// The pool's limit on host data, if it has one.
     pub quota_bytes: Option<u64>,
-    /// The erasure code that the figures of host data assume: the least efficient one of the pool's volumes.
+    /// The erasure code that the figures of host data assume: the least efficient code among the pool's volumes.
     #[serde(serialize_with = "as_display")]
     #[schemars(with = "String")]
     pub capacity_ec: Geometry,
-    /// If the default erasure code does not fit the pool: an explanation, with a code that does.
+    /// If the default erasure code does not fit the pool: an explanation that names a code that fits.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub too_few_domains: Option<String>,
-    /// Its two tiers, if it has a fast pool.
+    /// The usage of the pool's two tiers, if the pool has a fast pool.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tiers: Option<PoolTiers>,
-    /// What de-duplication saves, if the pool uses it.
+    /// The savings from de-duplication, if the pool uses it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dedup: Option<weft_state::health::Savings>,
 }
 
-/// How full the two tiers of a pool are, and what its volumes have written to them, each since its owner opened it.
+/// How full a pool's two tiers are, and the bytes written to them. Each volume's writes count since its owner opened it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct PoolTiers {
     /// The name of the fast pool.
     pub fast_pool: String,
-    /// The share of the fast pool's drives that is allocated, to any volume.
+    /// The percentage of the fast pool's drive space that is allocated, to volumes of any pool.
     pub fast_percent: u8,
-    /// The share of this pool's drives that is allocated.
+    /// The percentage of this pool's drive space that is allocated.
     pub capacity_percent: u8,
     /// The drive space that this pool's volumes hold in the fast pool.
     pub fast_bytes: u64,
-    /// The writes of hosts.
+    /// Bytes that hosts have written.
     pub host_written_bytes: u64,
-    /// Those of them that went straight to this pool.
+    /// The part of `host_written_bytes` that bypassed the fast pool.
     pub bypassed_bytes: u64,
-    /// Writes to the fast pool's drives, with parity, headers and page maps.
+    /// Bytes written to the fast pool's drives, including parity, headers and page maps.
     pub fast_written_bytes: u64,
-    /// Writes to this pool's drives, with parity, headers and compaction.
+    /// Bytes written to this pool's drives, including parity, headers and compaction.
     pub capacity_written_bytes: u64,
 }
 
@@ -177,13 +179,13 @@ impl PoolTiers {
     }
 }
 
-/// The lifetime of the token with which an administrator joins a node.
+/// The lifetime of the join token that `Client::join` creates for an administrator.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A new cluster.
+/// The settings of a cluster to create.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InitSpec<'a> {
-    /// Its name.
+    /// The cluster's name.
     pub name: &'a str,
     /// The number of Raft voters to aim for: 1, 3 or 5.
     pub voters: u32,
@@ -236,8 +238,8 @@ impl Client {
         Ok(self.send_init(agent, spec, None).await?.0)
     }
 
-    /// Like [`Client::init`], but the cluster is secure. Returns the credential of its first administrator, unless the
-    /// agent was in the cluster before.
+    /// Like [`Client::init`], but the cluster is secure. Also returns the credential of the first administrator, unless
+    /// the agent was already in the cluster.
     ///
     /// # Errors
     /// As [`Client::init`].
@@ -269,7 +271,7 @@ impl Client {
             administrator_key: key.as_ref().map(|key| key.public().0).unwrap_or_default(),
             administrator_name: administrator.unwrap_or_default().to_owned(),
         };
-        // TLS also keeps the request from a release that would ignore the key and create an open cluster.
+        // TLS also keeps the request from reaching a release that would ignore the key and create an open cluster.
         let mut admin = self.admin_of_new_agent(agent, key.is_some()).await?;
         let reply = agent::reply(agent, admin.init(request).await)?;
         let trust = serde_json::from_str::<TrustList>(&reply.trust_list).unwrap_or_default();
@@ -291,7 +293,7 @@ impl Client {
             (true, _) => self.bootstrap_identity(false),
         };
         match agent::connect(agent, &identity).await {
-            // The agent can say what it lacks better than a failed handshake can.
+            // Ask again without TLS: the agent's reply explains the problem better than a failed handshake does.
             Err(error) if needs_tls => match agent::inspect_patiently(agent, &Identity::default()).await {
                 Err(denied) if denied.kind() == ErrorKind::Refused && self.bootstrap_secret.is_none() => {
                     Err(denied)
@@ -306,15 +308,15 @@ impl Client {
         }
     }
 
-    /// Adds the agent at the control address `agent`, and the drives in its configuration, to this client's cluster.
-    /// An agent that is in that cluster already only learns this client's addresses. For a secure cluster the client
-    /// must be an administrator.
+    /// Adds the agent at the control address `agent`, and the drives in its configuration, to this client's cluster. An
+    /// agent that is already a member only learns this client's addresses. In a secure cluster the client must be an
+    /// administrator.
     ///
     /// # Errors
     /// As [`Client::init`].
     pub async fn join(&self, agent: &str, force: bool) -> Result<Membership> {
         validate::address(agent)?;
-        // An agent that gives no answer may be new. If it is not, its token expires unused.
+        // An agent that does not reply may be new, and so gets a token. If the agent is not new, the token expires unused.
         let may_be_new = async || match agent::inspect_patiently(agent, &self.identity_for_any_agent()).await
         {
             Ok(state) => state.state() == Some(IN_NO_CLUSTER),
@@ -410,7 +412,7 @@ impl ClusterStatus {
                     )
                 })
                 .collect(),
-            // Stores are left out, since their members have their health.
+            // De-duplication stores are left out: a store's health shows in the volumes that use the store.
             volumes_by_health: count_by_health(health, |id| {
                 !map.volumes.get(id).is_some_and(|volume| volume.is_store())
             }),
@@ -429,7 +431,7 @@ impl PoolStatus {
         capacity: Option<&PoolCapacity>,
         tiers: Option<&TierStatus>,
     ) -> Self {
-        // For a leader of an older release: an upper bound, without headers and garbage.
+        // The fallback if the leader's release reports no capacity: an upper bound that ignores headers and garbage.
         let raw_for_hosts = space.available_mib(BandPurpose::User) << 20;
         let without_parity = raw_for_hosts / u64::from(space.geometry.n()) * u64::from(space.geometry.k);
         Self {

@@ -1,4 +1,4 @@
-//! The contents of a volume or a snapshot, through its owner: which ranges changed, reads and writes.
+//! Access to the contents of a volume or a snapshot through the volume's owner: reads, writes and changed ranges.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -18,42 +18,42 @@ use crate::lease::{Loss, Renewer};
 use crate::snapshot::Reference;
 use crate::{Client, Error, ErrorKind, Result, agent};
 
-/// Most bytes of one read or write.
+/// The maximum length of one read or write.
 pub const CHUNK_BYTES: u64 = 1 << 20;
 
-/// Time for which a call is repeated while the volume is not served: several failovers.
+/// How long a call is retried while the volume is not served. This is enough for several failovers.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// A range of a volume.
+/// A range of bytes in a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ByteRange {
-    /// Where it starts, a multiple of 4096.
+    /// The start of the range, a multiple of 4096.
     pub offset: u64,
-    /// Its length, a multiple of 4096.
+    /// The length of the range, a multiple of 4096.
     pub length: u64,
 }
 
-/// A volume or a snapshot that is open for reads. Its calls follow the volume from owner to owner.
+/// An open volume or snapshot. When the volume's owner changes, calls go to the new owner.
 #[derive(Clone, Debug)]
 pub struct Contents {
     client: Client,
-    /// As the user knows it.
+    /// `VOLUME` or `VOLUME@SNAPSHOT`, for messages.
     name: String,
     volume: VolumeId,
     snapshot: Option<SnapshotId>,
     size_bytes: u64,
     owner: Arc<Mutex<Option<OwnerConnection>>>,
-    /// Once it is set, every call fails.
+    /// Set when the lease on which the calls depend is lost. Every call fails from then on.
     loss: Loss,
-    /// As in the `Filling` of an unfinished volume, or 0.
+    /// The `Filling::writer` that allows writes to an unfinished volume, or 0.
     pub(crate) writer: u64,
 }
 
-/// The owner's address, and the connection to it.
+/// The owner's control address, and the connection to the owner.
 type OwnerConnection = (String, DataClient<Channel>);
 
-/// Refuses a clone that lacks a base. Its owner would wait for that one's list of blocks.
+/// Refuses a clone whose base is missing. The clone's owner would wait for the base's list of blocks.
 pub(crate) fn check_bases(map: &ClusterMap, volume: &Volume) -> Result<()> {
     if map.bases_below(volume).any(|base| map.base(&base).is_none()) {
         let message = format!("volume {} is a clone whose base was not recovered", volume.name);
@@ -83,7 +83,7 @@ impl Client {
     /// Opens `VOLUME@SNAPSHOT`, which must still be the snapshot with this UUID.
     ///
     /// # Errors
-    /// `NotFound` if it was deleted, even if another has its name now.
+    /// `NotFound` if the snapshot was deleted, even if another snapshot has its name now.
     pub async fn contents_by_uuid(&self, name: &str, uuid: [u8; 16]) -> Result<Contents> {
         let (contents, map) = (self.contents(name).await?, self.map().await?);
         let found = map.snapshots().find(|(_, _, snapshot)| snapshot.uuid == uuid);
@@ -120,7 +120,7 @@ impl Contents {
         }
     }
 
-    /// Makes its calls depend on a lease, if there is one.
+    /// Makes all calls fail once `lease` is lost, and sets `writer`. Changes nothing without a lease.
     pub(crate) fn under(self, lease: Option<&Renewer>, writer: u64) -> Self {
         match lease {
             Some(lease) => Self {
@@ -132,17 +132,17 @@ impl Contents {
         }
     }
 
-    /// Returns its size when it was opened.
+    /// Returns the size that the volume or snapshot had when it was opened.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         self.size_bytes
     }
 
-    /// Returns a page of the ranges from `offset` on that were written or trimmed since the snapshot `since` of the same
-    /// volume, or without one of those that may have data. With it comes the offset of the next page, if there is one.
+    /// Returns one page of ranges from `offset` on, and the offset of the next page if there is one. With `since`, the
+    /// ranges are those written or trimmed since that snapshot. Without `since`, they are all ranges that may hold data.
     ///
     /// # Errors
-    /// `Invalid` if `since` is no snapshot of this volume.
+    /// `Invalid` if `since` is not a snapshot of this volume.
     pub async fn changes(&self, since: Option<&Self>, offset: u64) -> Result<(Vec<ByteRange>, Option<u64>)> {
         if let Some(since) = since.filter(|since| since.volume != self.volume || since.snapshot.is_none()) {
             return Err(Error::invalid(format!(
@@ -166,8 +166,8 @@ impl Contents {
         Ok((ranges.collect(), reply.next_offset))
     }
 
-    /// Whether any byte from `offset` on is not zero, in its own blocks or in those that it inherits. It reads only
-    /// ranges that may have data, and stops at the first that has, so its cost does not depend on the size.
+    /// Whether any byte from `offset` on is not zero, inherited blocks included. Reads only ranges that may hold data,
+    /// and stops at the first data found, so the cost does not depend on the volume's size.
     ///
     /// # Errors
     /// As [`Self::read`].
@@ -214,11 +214,11 @@ impl Contents {
         Ok(data)
     }
 
-    /// Writes at most [`CHUNK_BYTES`] to a volume that has no hosts. A write that was repeated may also take effect later,
-    /// so each range is written once.
+    /// Writes at most [`CHUNK_BYTES`] to a volume that has no hosts. Write each range only once: an earlier attempt of a
+    /// retried write may still take effect later.
     ///
     /// # Errors
-    /// `Refused` if it is a snapshot, is attached or locked, or its pool is full.
+    /// `Refused` for a snapshot, for a volume that is attached or locked, or if the pool is full.
     pub async fn write(&self, offset: u64, data: Vec<u8>) -> Result<()> {
         if self.snapshot.is_some() {
             return Err(Error::refused(format!(
@@ -239,7 +239,7 @@ impl Contents {
         self.call(write).await.map(drop)
     }
 
-    /// Makes a call to the owner, and repeats it while that is unreachable or does not serve.
+    /// Calls the volume's owner, and retries while the owner is unreachable or does not serve the volume.
     pub(crate) async fn call<T, F>(&self, call: impl Fn(DataClient<Channel>) -> F) -> Result<T>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,

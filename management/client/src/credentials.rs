@@ -10,44 +10,44 @@ use weft_state::{ClusterMap, Command};
 
 use crate::{Client, Error, Result, validate, view};
 
-/// What a new credential may do.
+/// The role of a new credential.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RoleSpec {
-    /// Everything.
+    /// May do everything.
     Administrator,
-    /// Read the cluster's state.
+    /// May read the cluster's state.
     ReadOnly,
-    /// Manage the volumes of the pools with these names.
+    /// May manage the volumes of the pools with these names.
     VolumeOperator(Vec<String>),
 }
 
 /// A registered credential.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct CredentialInfo {
-    /// Its name, under which the history records its changes.
+    /// The credential's name. The event history records the holder's changes under this name.
     pub name: String,
     /// `administrator`, `read-only` or `volume-operator`.
     pub role: &'static str,
     /// The pools of a volume operator.
     pub pools: Vec<String>,
-    /// When its latest certificate expires, in seconds since 1970.
+    /// When the credential's latest certificate expires, in seconds since 1970.
     pub expires_at: Option<u64>,
-    /// Whether it is extended when it is used.
+    /// Whether the credential is renewed while it is in use.
     pub renews: bool,
-    /// The number of the authority that has signed it.
+    /// The number of the certificate authority that signed the credential.
     pub authority: Option<u32>,
-    /// The fingerprint of its public key.
+    /// The fingerprint of the credential's public key.
     pub fingerprint: String,
 }
 
 /// A join token, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct TokenInfo {
-    /// Its name.
+    /// The token's ID.
     pub id: String,
-    /// When it expires, in seconds since 1970.
+    /// When the token expires, in seconds since 1970.
     pub expires_at: u64,
-    /// The node that has used it.
+    /// The node that has joined with the token.
     pub used_by: Option<String>,
 }
 
@@ -70,7 +70,7 @@ impl CredentialInfo {
 }
 
 impl Client {
-    /// Reads the map of a cluster that is secure or on its way there.
+    /// Reads the cluster map. Fails unless the cluster is secure, or is being made secure.
     pub(crate) async fn secure_map(&self) -> Result<ClusterMap> {
         let map = self.map().await?;
         match map.security.is_open() {
@@ -80,7 +80,8 @@ impl Client {
         }
     }
 
-    /// Returns the map without its volumes, and the trust list if the cluster is secure. An adapter checks its callers by them.
+    /// Returns the map without volumes, and the trust list if the cluster is secure. An adapter checks its callers with
+    /// both.
     pub async fn map_and_trust(&self) -> Result<(ClusterMap, Option<TrustList>)> {
         let map = self.map_without_volumes().await?;
         if map.security.is_open() {
@@ -94,7 +95,8 @@ impl Client {
         Ok((map, self.explain(self.metadata.trust_list().await).await?))
     }
 
-    /// Creates a credential. Its key is made here and never sent. With `renews`, each use extends its `lifetime`.
+    /// Creates a credential. The private key is generated locally and never sent. With `renews`, the holder can renew the
+    /// credential for another `lifetime`.
     ///
     /// # Errors
     /// `Invalid` for a malformed name. `Refused` if the name is taken, or the cluster is open.
@@ -142,7 +144,7 @@ impl Client {
         Ok(trust.credentials.iter().map(info).collect())
     }
 
-    /// Revokes a credential. Its connections are closed.
+    /// Revokes a credential. The connections that use the credential are closed.
     ///
     /// # Errors
     /// `Refused` for the last administrator.
@@ -157,7 +159,7 @@ impl Client {
         Ok(CredentialInfo::new(&map, name, grant))
     }
 
-    /// Creates a token with which one node can join within `lifetime`. Its secret is made here and never sent.
+    /// Creates a token with which one node can join within `lifetime`. The secret is generated locally and never sent.
     pub async fn create_token(&self, lifetime: Duration) -> Result<(TokenInfo, JoinToken)> {
         let (_, trust) = self.trust_list().await?;
         let token = JoinToken::generate(trust.authority().map_or(&[], |authority| &authority.certificate));

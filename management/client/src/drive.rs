@@ -28,22 +28,22 @@ use crate::{Client, DriveInfo, Error, Removed, Result, agent, validate, view};
 pub struct DriveSpec {
     /// Where the drive is.
     pub source: DriveSource,
-    /// The transport that reaches an external target.
+    /// The transport over which an external target is reached.
     pub transport: TransportType,
-    /// Its media class.
+    /// The drive's media class.
     pub class: DriveClass,
-    /// Whether a drive that rotates gets `hdd` instead of `tlc`.
+    /// Whether a rotating drive gets the class `hdd` instead of `tlc`.
     pub detects_class: bool,
-    /// Its indirection unit; `None` for the one that it states.
+    /// The drive's indirection unit; `None` for the unit that the drive reports.
     pub indirection_unit: Option<IndirectionUnit>,
     /// Whether to overwrite a drive that holds data or the label of another cluster.
     pub force: bool,
-    /// The DH-HMAC-CHAP secrets of an external target. Not needed if another drive of its subsystem has them.
+    /// The DH-HMAC-CHAP secrets of an external target. Not needed if another drive of the same subsystem has them.
     pub secrets: SecretSet,
 }
 
 impl DriveSpec {
-    /// An empty drive at `source`: TLC, unless it rotates.
+    /// Returns the defaults for an empty drive at `source`. The class is `tlc`, or `hdd` if the drive rotates.
     #[must_use]
     pub fn new(source: DriveSource) -> Self {
         Self {
@@ -65,7 +65,7 @@ pub enum DriveSource {
     Local {
         /// Control address of the agent.
         agent: String,
-        /// Absolute path on its server.
+        /// Absolute path on the agent's server.
         path: PathBuf,
     },
     /// A namespace of an external NVMe-oF target.
@@ -78,7 +78,7 @@ pub enum DriveSource {
         subnqn: Nqn,
         /// The namespace ID.
         nsid: u32,
-        /// Name of the failure domain that the target's drives share; `None` for its IP address.
+        /// Name of the failure domain that the target's drives share; `None` for the target's IP address.
         domain: Option<String>,
     },
     /// As `External`, with the target given by host name. Needs level 3.
@@ -91,7 +91,7 @@ pub enum DriveSource {
         subnqn: Nqn,
         /// The namespace ID.
         nsid: u32,
-        /// Name of the failure domain that the target's drives share; `None` for its host name.
+        /// Name of the failure domain that the target's drives share; `None` for the target's host name.
         domain: Option<String>,
     },
 }
@@ -129,11 +129,11 @@ impl DriveSource {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct AddedDrive {
-    /// Its capacity.
+    /// The drive's capacity.
     pub bytes: u64,
-    /// Its ID.
+    /// The drive's ID.
     pub drive: DriveId,
-    /// The name that the agent gave it.
+    /// The name that the agent gave the drive.
     pub name: String,
 }
 
@@ -142,7 +142,7 @@ pub struct AddedDrive {
 pub enum DriveStatus {
     /// The state in the cluster map.
     Recorded(DriveState),
-    /// Recorded as online, but its node is down or the agents cannot use it.
+    /// The map has the drive online, but its node is down or the agents cannot use the drive.
     Unreachable,
 }
 
@@ -169,15 +169,15 @@ impl fmt::Display for DriveStatus {
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum DriveFlag {
-    /// It is far slower than its peers.
+    /// The drive is far slower than its peers.
     Slow,
-    /// Its data is rebuilt on other drives.
+    /// The cluster no longer waits for the drive, and rebuilds its data on other drives.
     Out,
-    /// Its data is being moved to other drives.
+    /// The drive's data is being moved to other drives.
     Draining,
-    /// Its drain has finished.
+    /// The drain has finished: the drive holds no data.
     Drained,
-    /// Its node is in maintenance.
+    /// The drive's node is in maintenance.
     Maintenance,
 }
 
@@ -221,40 +221,40 @@ impl fmt::Display for DriveFlag {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct DriveSummary {
-    /// Its name.
+    /// The drive's name.
     pub name: String,
-    /// Its ID.
+    /// The drive's ID.
     #[serde(serialize_with = "as_display")]
     pub id: DriveId,
-    /// Its state.
+    /// The drive's state.
     #[serde(serialize_with = "as_display")]
     pub state: DriveStatus,
-    /// What applies to it besides its state.
+    /// The conditions that apply to the drive in addition to its state.
     pub flags: Vec<DriveFlag>,
-    /// Medium errors and checksum mismatches found on it.
+    /// The number of medium errors and checksum mismatches found on the drive.
     pub errors: u64,
-    /// Its media class.
+    /// The drive's media class.
     pub class: DriveClass,
-    /// Its capacity for chunks.
+    /// The drive's capacity for chunks.
     pub bytes: u64,
     /// Space allocated to chunks, including those in quarantine.
     pub allocated_bytes: u64,
-    /// The name of its node, or the name and address of its external target.
+    /// The name of the drive's node, or the name and address of its external target.
     pub domain: String,
-    /// Its reservation registrations, as the metadata service has recorded them.
+    /// The drive's reservation registrations, as the metadata service has recorded them.
     pub registrations: BTreeMap<IncarnationId, Registration>,
     /// The drive in its documented JSON shape.
     pub info: DriveInfo,
 }
 
-/// One drive.
+/// The details of one drive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct DriveDetails {
     /// The drive's entry in the cluster map.
     #[serde(flatten)]
     pub drive: Drive,
-    /// Its state, as in [`DriveSummary::state`].
+    /// The drive's state, as in [`DriveSummary::state`].
     #[serde(serialize_with = "as_display")]
     pub status: DriveStatus,
     /// As [`DriveSummary::flags`].
@@ -262,7 +262,7 @@ pub struct DriveDetails {
     /// As [`DriveSummary::domain`].
     #[serde(skip)]
     pub domain: String,
-    /// Names of the nodes whose current incarnation is registered with it.
+    /// Names of the nodes whose current incarnation is registered with the drive.
     #[serde(skip)]
     pub registered_nodes: Vec<String>,
     /// As [`DriveSummary::info`].
@@ -349,7 +349,7 @@ impl Client {
             }
             DriveSource::ExternalByName { address, subnqn, .. } => Some(Holder::target(address, subnqn)),
         };
-        // An older agent would ignore the unit and the transport.
+        // An agent of a release without these features would ignore the indirection unit and the transport.
         let has_tiers = spec.indirection_unit.is_some() || spec.class != spec.class.stored();
         let needs = rdma.then_some(weft_state::Feature::Rdma);
         if let Some(feature) = needs.or(has_tiers.then_some(weft_state::Feature::Tiers)) {
@@ -379,7 +379,7 @@ impl Client {
     /// Removes a drive from the cluster.
     ///
     /// # Errors
-    /// `Refused` if it holds data.
+    /// `Refused` if the drive holds data.
     pub async fn remove_drive(&self, name: &str) -> Result<Removed> {
         let drive = drive_named(&self.map().await?, name)?.id;
         let state = DriveState::Removed;
@@ -439,7 +439,7 @@ pub(crate) fn data_bytes(status: &Status, drive: &Drive) -> u64 {
 fn domain(map: &ClusterMap, drive: &Drive) -> String {
     match &drive.home {
         DriveHome::Node(node) => view::node_name(map, *node),
-        // A released JSON value, so it keeps the older term for an external target.
+        // This text is a released JSON value, so it says "third party" for an external target.
         DriveHome::ThirdParty {
             address, box_name, ..
         } => format!("{box_name} (third party at {address})"),

@@ -1,4 +1,4 @@
-//! Holds on snapshots: those of operators, and those of exports and backups.
+//! Holds, which keep snapshots from being deleted. Operators set holds, and so do running exports and backups.
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
@@ -40,7 +40,7 @@ impl Client {
         Ok(info)
     }
 
-    /// Removes a hold. If it is that of an export or a backup, that fails.
+    /// Removes a hold. If the hold belongs to a running export or backup, that export or backup fails.
     pub async fn release_snapshot(&self, volume: &str, snapshot: &str, hold: &str) -> Result<SnapshotInfo> {
         let map = self.map().await?;
         let volume = volume_named(&map, volume)?;
@@ -64,15 +64,15 @@ impl Client {
     }
 }
 
-/// Reads snapshots of one volume, and holds them until it is closed or dropped. Below level 7 there are no holds, and reads
-/// fail if their snapshot is deleted.
+/// Reads snapshots of one volume, and holds them until the reader is closed or dropped. Below level 7 there are no holds,
+/// and a read fails if its snapshot has been deleted.
 #[derive(Debug)]
 pub struct SnapshotReader {
     client: Client,
     holds: Arc<Holds>,
-    /// `None` below level 7.
+    /// Renews the lease of the holds. `None` below level 7.
     renewer: Option<Renewer>,
-    /// The name of its temporary snapshot.
+    /// The name of the reader's temporary snapshot.
     temporary: OnceLock<String>,
 }
 
@@ -103,7 +103,7 @@ fn deleted(what: &str) -> Error {
 }
 
 impl SnapshotReader {
-    /// Starts a reader of `volume`. The name of its holds begins with `purpose`.
+    /// Starts a reader of `volume`. The name of the reader's holds begins with `purpose`.
     #[must_use]
     pub fn new(client: &Client, map: &ClusterMap, volume: VolumeId, purpose: &str) -> Self {
         let reader = format!("{purpose}-{:08x}", rand::random::<u32>());
@@ -128,7 +128,7 @@ impl SnapshotReader {
         }
     }
 
-    /// Returns its volume as it is now, under whichever name.
+    /// Returns the volume's current entry in the cluster map, even if the volume has been renamed.
     pub async fn volume(&self) -> Result<Volume> {
         let map = self.client.map().await?;
         let found = map
@@ -139,7 +139,8 @@ impl SnapshotReader {
         Ok(found.clone())
     }
 
-    /// Takes a snapshot, which is held from the start. Without a name it is temporary, and goes when the reader is closed.
+    /// Takes a snapshot that is held from the start. Without `name` it is temporary, and is deleted when the reader is
+    /// closed.
     ///
     /// # Errors
     /// As [`Client::create_snapshots`].
@@ -168,7 +169,7 @@ impl SnapshotReader {
     /// Holds a snapshot, and opens it.
     ///
     /// # Errors
-    /// `Refused` if it is gone or is still being taken, or at the limit of holds.
+    /// `Refused` if the snapshot has been deleted or is still being taken, or at the limit of holds.
     pub async fn open(&self, snapshot: SnapshotId) -> Result<Contents> {
         if self.renewer.is_some() {
             let open = HoldCommand::Open {
@@ -204,7 +205,7 @@ impl SnapshotReader {
         Ok(now.size_bytes() != since.size_bytes() || volume.services.pending_revert().is_some())
     }
 
-    /// Checks that every snapshot that it has opened is still held. Call it before what was read is published.
+    /// Checks that every opened snapshot is still held. Call this before publishing the data that was read.
     ///
     /// # Errors
     /// `Refused` if a hold has expired or was released.
@@ -217,10 +218,10 @@ impl SnapshotReader {
         all_exist.then_some(()).ok_or_else(|| deleted("snapshot"))
     }
 
-    /// Has a snapshot deleted as soon as nothing uses it.
+    /// Tells the cluster to delete a snapshot as soon as nothing uses it.
     ///
     /// # Errors
-    /// `Refused` below level 7 if it is in use.
+    /// `Refused` below level 7 if the snapshot is in use.
     pub async fn retire(&self, snapshot: SnapshotId) -> Result<()> {
         self.client.propose(self.retirement(snapshot)).await.map(drop)
     }
@@ -233,7 +234,7 @@ impl SnapshotReader {
         }
     }
 
-    /// Releases its holds, and deletes its temporary snapshot. From level 7 the cluster does both if this fails.
+    /// Releases the holds, and deletes the temporary snapshot. From level 7 the cluster does both if this call fails.
     pub async fn close(self) -> Result<()> {
         if let Some(renewer) = self.renewer {
             let _ = renewer.end().await;

@@ -1,7 +1,7 @@
-//! The JSON shape of each object, the same in `list` and `show`: the field `info` of their results.
+//! The JSON shape of nodes, drives, pools and volumes: the field `info` in the results of both `list` and `show`.
 //!
-//! The fields beside it were released with different types and spellings, and cannot change. `docs/operating/json.md`
-//! documents this shape, and a test compares the two.
+//! The other fields of those results were released with inconsistent types and spellings, and cannot change.
+//! `docs/operating/json.md` documents the shape of `info`, and a test compares that page with these types.
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -23,40 +23,40 @@ use crate::{ConnectedHost, DriveFlag, DriveStatus, VolumeState, view};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct NodeInfo {
-    /// Its ID.
+    /// The node's ID.
     #[serde(serialize_with = "as_display")]
     #[schemars(with = "String")]
     pub id: NodeId,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Whether its agent is up.
+    /// Whether the node's agent is up.
     #[serde(serialize_with = "as_display")]
     #[schemars(with = "String")]
     pub state: NodeState,
-    /// Its rack.
+    /// The node's rack.
     pub rack: Option<String>,
-    /// The advertised address of its gRPC service.
+    /// The advertised address of the node's gRPC service.
     pub control_address: String,
-    /// The advertised address of its NVMe/TCP target.
+    /// The advertised address of the node's NVMe/TCP target.
     pub nvme_address: String,
-    /// The address at which it serves hosts over RDMA.
+    /// The address at which the node serves hosts over RDMA.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rdma_address: Option<String>,
-    /// Whether it has drives, and all of them are out.
+    /// Whether the node has drives, and all of them are marked out.
     pub out: bool,
-    /// Whether it is being drained.
+    /// Whether the node is being drained.
     pub draining: bool,
-    /// Whether it only votes.
+    /// Whether the node is a witness, which only votes in Raft.
     pub witness: bool,
-    /// Whether most other nodes cannot use its data port.
+    /// Whether most other nodes cannot use this node's data port.
     pub unreachable: bool,
-    /// Whether it has failed again and again, and gets no volumes for a while.
+    /// Whether the node has failed repeatedly, and gets no volumes for a while.
     pub flapping: bool,
-    /// The end of its maintenance, in seconds since 1970.
+    /// The end of the node's maintenance, in seconds since 1970.
     pub maintenance_until: Option<u64>,
-    /// Number of its local drives.
+    /// Number of the node's local drives.
     pub drives: usize,
-    /// Number of volumes that it owns.
+    /// Number of volumes that the node owns.
     pub volumes: usize,
 }
 
@@ -88,42 +88,42 @@ impl NodeInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct DriveInfo {
-    /// Its ID.
+    /// The drive's ID.
     #[serde(serialize_with = "as_display")]
     #[schemars(with = "String")]
     pub id: DriveId,
-    /// Its name.
+    /// The drive's name.
     pub name: String,
-    /// The UUID in its label.
+    /// The UUID in the drive's label.
     #[schemars(with = "String")]
     pub uuid: DriveUuid,
-    /// Its state.
+    /// The drive's state.
     #[serde(serialize_with = "as_display")]
     #[schemars(with = "String")]
     pub state: DriveStatus,
-    /// What applies to it besides its state.
+    /// The conditions that apply to the drive in addition to its state.
     pub flags: Vec<DriveFlag>,
-    /// Its media class.
+    /// The drive's media class.
     #[schemars(with = "String")]
     pub class: DriveClass,
-    /// Its indirection unit.
+    /// The drive's indirection unit.
     pub indirection_unit_bytes: u64,
-    /// Its zones, if its class is `zoned`.
+    /// The drive's zones, if its class is `zoned`.
     pub zones: Option<ZonesInfo>,
-    /// The bytes written to it in a day: the mean of the last 24 hours, or of the time since its agent started. `None` in
-    /// the first minute of that, and for an external drive.
+    /// Bytes written to the drive per day: the mean over the last 24 hours, or over the time since the drive's agent
+    /// started. `None` in the agent's first minute, and for an external drive.
     pub written_bytes_per_day: Option<u64>,
-    /// The pools that take it.
+    /// The pools that may place data on the drive.
     pub pools: Vec<String>,
-    /// The name of its node; `None` for an external drive.
+    /// The name of the drive's node; `None` for an external drive.
     pub node: Option<String>,
-    /// Its location, if it is an external drive.
+    /// The location of an external drive.
     pub external: Option<ExternalInfo>,
-    /// Its capacity for chunks.
+    /// The drive's capacity for chunks.
     pub size_bytes: u64,
     /// Space allocated to chunks, including those in quarantine.
     pub allocated_bytes: u64,
-    /// Medium errors and checksum mismatches found on it.
+    /// The number of medium errors and checksum mismatches found on the drive.
     pub errors: u64,
 }
 
@@ -133,11 +133,11 @@ pub struct DriveInfo {
 pub struct ZonesInfo {
     /// The capacity of one zone.
     pub zone_bytes: u64,
-    /// The size of its chunks.
+    /// The size of the drive's chunks.
     pub chunk_bytes: u64,
-    /// Most zones that volumes may have partly written at once.
+    /// The maximum number of zones that volumes may have partly written at once.
     pub open_max: u32,
-    /// The capacity that lies in no chunk.
+    /// The capacity that belongs to no chunk.
     pub unused_bytes: u64,
 }
 
@@ -147,7 +147,7 @@ pub struct ZonesInfo {
 pub struct ExternalInfo {
     /// The target's `HOST:PORT`.
     pub address: String,
-    /// The transport that reaches it: `tcp` or `rdma`.
+    /// The transport over which the target is reached: `tcp` or `rdma`.
     #[schemars(with = "String")]
     pub transport: TransportType,
     /// The subsystem NQN.
@@ -155,7 +155,7 @@ pub struct ExternalInfo {
     pub subnqn: Nqn,
     /// The namespace ID.
     pub nsid: u32,
-    /// The name of its failure domain.
+    /// The name of the drive's failure domain.
     pub domain: String,
 }
 
@@ -217,42 +217,42 @@ impl DriveInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct PoolInfo {
-    /// Its ID.
+    /// The pool's ID.
     #[serde(serialize_with = "as_display")]
     #[schemars(with = "String")]
     pub id: PoolId,
-    /// Its name.
+    /// The pool's name.
     pub name: String,
-    /// The default erasure code of its volumes.
+    /// The default erasure code of the pool's volumes.
     #[serde(serialize_with = "as_display")]
     #[schemars(with = "String")]
     pub ec: Geometry,
     /// Whether `ec` follows the number of servers, because no operator has set it.
     pub automatic_ec: bool,
-    /// The level of its failure domains.
+    /// The level of the pool's failure domains.
     #[schemars(with = "String")]
     pub domain: DomainLevel,
-    /// Most shards of a stripe in one failure domain. A volume never has more there than it has parity shards.
+    /// The limit on a stripe's shards in one failure domain. A volume's number of parity shards is a further limit.
     pub shards_per_domain: u8,
-    /// The drive classes that it uses.
+    /// The drive classes that the pool uses.
     #[schemars(with = "Vec<String>")]
     pub classes: Vec<DriveClass>,
-    /// The name of the pool that takes its volumes' small writes and page maps.
+    /// The name of the fast pool, which takes the small writes and page maps of this pool's volumes.
     pub fast_pool: Option<String>,
     /// Whether little space is left for host writes.
     pub low_space: bool,
-    /// Number of its volumes.
+    /// Number of volumes in the pool.
     pub volumes: usize,
-    /// The default compression of its volumes.
+    /// The default compression of the pool's volumes.
     #[schemars(with = "String")]
     pub compression: weft_proto::compression::Compression,
-    /// For how long it keeps deleted volumes; 0 if it has no trash.
+    /// How long the pool keeps deleted volumes; 0 if the pool has no trash.
     pub trash_seconds: u64,
-    /// Most data that its volumes may store, after compression and without parity; 0 for no limit.
+    /// The limit on the data that the pool's volumes store, after compression and without parity; 0 for no limit.
     pub quota_bytes: u64,
-    /// The loss after which its data should still fit.
+    /// The loss for which the pool plans rebuild room: the data should still fit after that loss.
     pub rebuild_room: weft_state::admission::RebuildRoom,
-    /// Whether its volumes share equal blocks.
+    /// Whether de-duplication is on, so that the pool's volumes share equal blocks.
     pub dedup: bool,
 }
 
@@ -286,50 +286,50 @@ impl PoolInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct VolumeInfo {
-    /// Its ID.
+    /// The volume's ID.
     #[serde(serialize_with = "as_display")]
     #[schemars(with = "String")]
     pub id: VolumeId,
-    /// Its name.
+    /// The volume's name.
     pub name: String,
-    /// The UUID of its namespace, as hosts see it.
+    /// The UUID of the volume's namespace, as hosts see it.
     pub uuid: String,
-    /// Its subsystem NQN.
+    /// The volume's subsystem NQN.
     #[schemars(with = "String")]
     pub subnqn: Nqn,
-    /// Its state.
+    /// The volume's state.
     pub state: VolumeState,
-    /// The health of its weakest band; `None` while it is being deleted.
+    /// The health of the volume's weakest band; `None` while the volume is being deleted.
     pub health: Option<VolumeHealth>,
-    /// Further failure domains that may fail without making any of its data unreadable.
+    /// How many more failure domains may fail without making any of the volume's data unreadable.
     pub failures_to_spare: Option<u8>,
-    /// The servers and drives that may still fail; `None` if that is unknown.
+    /// How many servers and drives may still fail; `None` if that is unknown.
     pub may_fail: Option<Tolerance>,
-    /// The name of its pool.
+    /// The name of the volume's pool.
     pub pool: String,
-    /// The name of the pool that takes its small writes and its page map.
+    /// The name of the fast pool, which takes the volume's small writes and page map.
     pub fast_pool: Option<String>,
-    /// The name of the pool that it is being moved from.
+    /// The name of the pool that the volume is being moved from.
     pub moving_from: Option<String>,
-    /// Its erasure code.
+    /// The volume's erasure code.
     #[serde(serialize_with = "as_display")]
     #[schemars(with = "String")]
     pub ec: Geometry,
-    /// Its size.
+    /// The volume's size.
     pub size_bytes: u64,
     /// The logical block size that hosts see.
     pub block_bytes: u32,
     /// Data that hosts have stored, after compression; `None` if the owner did not report it.
     pub stored_bytes: Option<u64>,
-    /// The same before compression.
+    /// Like `stored_bytes`, before compression.
     pub logical_bytes: Option<u64>,
-    /// Its data in the pool's store of shared blocks, which those two figures leave out.
+    /// The volume's data in the pool's store of shared blocks. `stored_bytes` and `logical_bytes` leave this data out.
     pub shared_bytes: u64,
     /// Space on drives, with parity and garbage; `None` if the owner did not report it.
     pub allocated_bytes: Option<u64>,
     /// The name of the owner's node.
     pub owner: Option<String>,
-    /// The name of the node that it is pinned to.
+    /// The name of the node that the volume is pinned to.
     pub pinned_to: Option<String>,
     /// The hosts and guests that may connect.
     #[schemars(with = "Vec<String>")]
@@ -338,20 +338,20 @@ pub struct VolumeInfo {
     pub connected_hosts: Vec<ConnectedHost>,
     /// The nodes that are up and did not report their connections.
     pub connections_unknown: Vec<String>,
-    /// The number of its snapshots.
+    /// The number of the volume's snapshots.
     pub snapshots: usize,
-    /// `VOLUME@SNAPSHOT` that it is a clone of, until it is flattened.
+    /// For a clone that has not been flattened: its base, as `VOLUME@SNAPSHOT`.
     pub clone_of: Option<String>,
-    /// Whether its data is encrypted on the drives.
+    /// Whether the volume's data is encrypted on the drives.
     pub encrypted: bool,
-    /// The codec of new writes.
+    /// The compression codec for new writes.
     #[schemars(with = "String")]
     pub compression: weft_proto::compression::Compression,
-    /// Its limits and its weight.
+    /// The volume's I/O limits and weight.
     pub qos: weft_state::services::Qos,
-    /// Its labels.
+    /// The volume's labels.
     pub labels: weft_state::labels::Labels,
-    /// Its filters, from the host's side down, each as `NAME[:KEY=VALUE,…]`.
+    /// The volume's filters, each as `NAME[:KEY=VALUE,…]`. The first filter is nearest to the host.
     pub filters: Vec<String>,
     /// The type of the NVMe reservation that is held.
     pub reservation: Option<&'static str>,
@@ -365,12 +365,12 @@ pub struct VolumeInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct RegistrantInfo {
-    /// Its Host Identifier.
+    /// The host's Host Identifier.
     #[schemars(with = "String")]
     pub hostid: HostId,
-    /// Its reservation key, in hexadecimal.
+    /// The host's reservation key, in hexadecimal.
     pub key: String,
-    /// Whether it holds the reservation.
+    /// Whether the host holds the reservation.
     pub holder: bool,
 }
 

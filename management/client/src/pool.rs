@@ -26,7 +26,7 @@ pub struct PoolSummary {
     /// The pool's entry in the cluster map.
     #[serde(flatten)]
     pub pool: Pool,
-    /// Number of its volumes.
+    /// Number of volumes in the pool.
     #[serde(skip)]
     pub volumes: usize,
     /// The pool in its documented JSON shape.
@@ -37,22 +37,23 @@ pub struct PoolSummary {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PoolSpec {
-    /// Its name.
+    /// The pool's name.
     pub name: String,
-    /// The default erasure code of its volumes.
+    /// The default erasure code of the pool's volumes.
     pub geometry: Geometry,
-    /// The level of its failure domains.
+    /// The level of the pool's failure domains.
     pub domain: DomainLevel,
-    /// Most shards of a stripe in one of them.
+    /// The maximum number of a stripe's shards in one failure domain.
     pub shards_per_domain: u8,
-    /// The classes of its drives. Without any it takes all, but no new drive that is slower than those that it has.
+    /// The classes of the pool's drives. If empty, the pool takes all classes but `zoned`, and once in use takes no new
+    /// drive that is slower than all its drives.
     pub classes: BTreeSet<DriveClass>,
-    /// Its fast pool, which needs `classes`.
+    /// The pool's fast pool. Setting one requires `classes`.
     pub fast_pool: Option<FastPoolSpec>,
 }
 
 impl PoolSpec {
-    /// Returns a pool of all classes with one shard on each node.
+    /// Returns the settings for a pool that names no drive classes, and puts at most one shard of a stripe on each node.
     #[must_use]
     pub fn new(name: &str, geometry: Geometry) -> Self {
         Self {
@@ -66,18 +67,18 @@ impl PoolSpec {
     }
 }
 
-/// The pool that is to take another's small writes and page maps.
+/// The choice of a fast pool, which takes the small writes and page maps of another pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FastPoolSpec {
-    /// Its name.
+    /// The fast pool's name.
     pub name: String,
-    /// Whether it may survive fewer failures than the volumes behind it.
+    /// Whether the fast pool may survive fewer failures than the volumes that use it.
     pub may_be_weaker: bool,
 }
 
 impl FastPoolSpec {
-    /// Returns the pool called `name`.
+    /// Chooses the pool called `name` as the fast pool.
     #[must_use]
     pub fn new(name: String, may_be_weaker: bool) -> Self {
         Self { name, may_be_weaker }
@@ -95,11 +96,11 @@ impl FastPoolSpec {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct CreatedPool {
-    /// Its name.
+    /// The pool's name.
     pub pool: String,
-    /// Whether it already existed with the same settings.
+    /// Whether the pool already existed with the same settings.
     pub existed: bool,
-    /// If its erasure code does not fit its drives: an explanation, with a code that does.
+    /// If the pool's erasure code does not fit its drives: an explanation that names a code that fits.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub too_few_domains: Option<String>,
 }
@@ -110,23 +111,23 @@ pub struct CreatedPool {
 pub struct PoolChange {
     /// The erasure code of new volumes.
     pub geometry: Option<Geometry>,
-    /// For how long the pool keeps the volumes that are deleted from now on. Zero frees their space at once.
+    /// How long the pool keeps volumes that are deleted from now on. With zero, their space is freed at once.
     pub trash_period: Option<Duration>,
     /// The compression of new volumes.
     pub compression: Option<Compression>,
-    /// The level of the failure domains. Stored data moves until it keeps the new rule.
+    /// The level of the failure domains. Stored data moves until it satisfies the new placement rule.
     pub domain: Option<DomainLevel>,
-    /// Most shards of a stripe in one failure domain.
+    /// The maximum number of a stripe's shards in one failure domain.
     pub shards_per_domain: Option<u8>,
-    /// Most data that the pool's volumes may store; 0 for no limit.
+    /// The limit on the data that the pool's volumes store; 0 for no limit.
     pub quota_bytes: Option<u64>,
-    /// The loss after which the pool's data should still fit.
+    /// The loss for which the pool plans rebuild room: the data should still fit after that loss.
     pub rebuild_room: Option<RebuildRoom>,
-    /// The classes of its drives. Data on drives of other classes moves.
+    /// The classes of the pool's drives. Data on drives of other classes is moved off those drives.
     pub classes: Option<BTreeSet<DriveClass>>,
-    /// Its fast pool, or `Some(None)` to remove that. The data there moves into the pool.
+    /// The pool's fast pool. `Some(None)` removes the fast pool, and moves the data from there into this pool.
     pub fast_pool: Option<Option<FastPoolSpec>>,
-    /// Whether its volumes share equal blocks. Turning that off copies them back.
+    /// Whether the pool's volumes share equal blocks. Turning this off copies shared blocks back into each volume.
     pub dedup: Option<bool>,
 }
 
@@ -134,7 +135,8 @@ impl PoolChange {
     fn plan<'a>(&self, map: &'a ClusterMap, current: &Pool) -> Result<Plan<'a>> {
         let pool = current.id;
         let mut plan = Plan::new(map, format!("pool {}", current.name));
-        // Without a fast pool any class will do, and a new one is checked against the new classes.
+        // The order matters. Remove the fast pool before changing the classes, because a pool without a fast pool may
+        // have any class. Set a new fast pool afterwards, so that it is checked against the new classes.
         if self.fast_pool == Some(None) {
             plan.add(
                 "fast pool",
@@ -191,12 +193,12 @@ impl PoolChange {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct ChangedPool {
-    /// Its name.
+    /// The pool's name.
     pub pool: String,
-    /// Its default erasure code.
+    /// The pool's default erasure code.
     #[serde(serialize_with = "as_display")]
     pub ec: Geometry,
-    /// Number of its volumes that keep another erasure code.
+    /// Number of the pool's volumes that keep a different erasure code.
     pub volumes_unchanged: usize,
     /// As [`PoolStatus::too_few_domains`](crate::PoolStatus::too_few_domains).
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -207,7 +209,7 @@ pub struct ChangedPool {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct DeletedPool {
-    /// Its name.
+    /// The pool's name.
     pub pool: String,
 }
 
@@ -228,9 +230,10 @@ impl Client {
         Ok(PoolSummary::new(&map, pool_named(&map, name)?))
     }
 
-    /// Creates a pool over drives of all classes. Succeeds if the pool exists with the same settings.
+    /// Creates a pool that names no drive classes. Succeeds if the pool exists with the same settings.
     ///
-    /// `geometry` is the default for its volumes. The shards of a stripe are placed in distinct domains of `domain`.
+    /// `geometry` is the default for the pool's volumes. The shards of a stripe go to distinct domains of the level
+    /// `domain`.
     ///
     /// # Errors
     /// `Invalid` for a malformed name or erasure code. `Refused` if a pool with other settings has the name.
@@ -246,7 +249,7 @@ impl Client {
     /// Like [`Client::create_pool`], with up to `shards_per_domain` shards of a stripe in each domain.
     ///
     /// # Errors
-    /// Also `Invalid` if a volume of `geometry` would not survive the loss of so many shards.
+    /// Also `Invalid` if a volume of `geometry` would not survive the loss of `shards_per_domain` shards.
     pub async fn create_pool_with_limit(
         &self,
         name: &str,
@@ -262,10 +265,10 @@ impl Client {
         self.create_pool_from(&spec).await
     }
 
-    /// Creates a pool. Succeeds if it exists with the same settings.
+    /// Creates a pool. Succeeds if the pool exists with the same settings.
     ///
     /// # Errors
-    /// As [`Client::create_pool_with_limit`]. Also `Refused` if the fast pool does not suit it.
+    /// As [`Client::create_pool_with_limit`]. Also `Refused` if the fast pool does not suit the new pool.
     pub async fn create_pool_from(&self, spec: &PoolSpec) -> Result<CreatedPool> {
         let PoolSpec {
             ref name,
@@ -387,21 +390,21 @@ impl Client {
         })
     }
 
-    /// Returns the pool that was `changed`.
+    /// Reads the current state of the pool that `changed` names.
     ///
     /// # Errors
-    /// Each says that the change was applied.
+    /// Every error says that the change itself was applied.
     pub async fn pool_after(&self, changed: &ChangedPool) -> Result<PoolSummary> {
         self.pool(&changed.pool)
             .await
             .map_err(|error| error.with_detail(APPLIED))
     }
 
-    /// Checks that a pool has room for an import or a restore of up to `bytes`, and returns a warning if it has less. Only
-    /// the copy shows how much of that is zeroes.
+    /// Checks that a pool has room for an import or a restore of up to `bytes`. Too little room only returns a warning,
+    /// because it is unknown before the copy how much of the source is zeroes.
     ///
     /// # Errors
-    /// `Refused` if it has no room at all.
+    /// `Refused` if the pool has no room for copies at all.
     pub async fn check_room_for_copy(&self, name: &str, bytes: u64) -> Result<Option<String>> {
         let map = self.map().await?;
         let pool = pool_named(&map, name)?;
@@ -409,7 +412,8 @@ impl Client {
             let message = format!("pool {name} is full, or the rest of it is kept for hosts");
             return Err(Error::refused(message).with_hint("see `weft health` for ways to make room"));
         }
-        // The owner stops the copy in time, so a caller who may not read the health can do without it.
+        // Errors are ignored, since the caller may lack the right to read the health. The owner stops the copy in time
+        // anyway.
         let health = self.assessment(&map).await.ok();
         let room = health.and_then(|health| health.pools.get(&pool.id)?.free_for_copies_bytes);
         Ok(room.filter(|room| *room < bytes).map(|room| {
@@ -424,7 +428,7 @@ impl Client {
     /// Deletes a pool.
     ///
     /// # Errors
-    /// `Refused` if it has volumes.
+    /// `Refused` if the pool has volumes.
     pub async fn delete_pool(&self, name: &str) -> Result<DeletedPool> {
         let pool = pool_named(&self.map().await?, name)?.id;
         self.propose(Command::DeletePool { pool }).await?;

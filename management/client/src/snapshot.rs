@@ -18,10 +18,10 @@ use crate::selection::selector_of_schedule;
 use crate::volume::volume_named;
 use crate::{Client, Detachment, Error, HostAttachment, Result, host, parse, unix_now, validate};
 
-/// Time for the owner to say what each snapshot holds.
+/// How long to wait for the owner to count each snapshot's exclusive data.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// `VOLUME` or `VOLUME@SNAPSHOT`.
+/// A parsed name of the form `VOLUME` or `VOLUME@SNAPSHOT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reference<'a> {
     /// The volume's name.
@@ -47,7 +47,7 @@ impl<'a> Reference<'a> {
         Ok(Self { volume, snapshot })
     }
 
-    /// Finds the volume and the snapshot, in order to read them.
+    /// Looks up the volume and the snapshot, for a caller that will read their contents.
     ///
     /// # Errors
     /// `NotFound` if `map` lacks either. `Refused` below level 5.
@@ -66,30 +66,30 @@ impl<'a> Reference<'a> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct SnapshotInfo {
-    /// The name of its volume.
+    /// The name of the snapshot's volume.
     pub volume: String,
-    /// Its name.
+    /// The snapshot's name.
     pub name: String,
-    /// When it was asked for, in seconds since 1970.
+    /// When the snapshot was requested, in seconds since 1970.
     pub created_at: u64,
-    /// The size of the volume at the time.
+    /// The size of the volume at the time of the snapshot.
     pub size_bytes: u64,
-    /// Whether it has been taken.
+    /// Whether the snapshot has been taken. False while it is only requested.
     pub ready: bool,
-    /// The data that it alone holds; `None` if the owner has not counted it.
+    /// The data that only this snapshot holds; `None` if the owner has not counted it.
     pub exclusive_bytes: Option<u64>,
-    /// Common to the snapshots that were taken at one point.
+    /// A number shared by snapshots that were taken together, at one point in time.
     pub group: Option<u64>,
-    /// The interval of the schedule that has taken it.
+    /// The interval of the schedule that took the snapshot.
     pub schedule_seconds: Option<u64>,
-    /// The volumes that read from it.
+    /// The clones that read from the snapshot.
     pub clones: Vec<String>,
-    /// The hosts that may read it.
+    /// The hosts that may read the snapshot.
     #[schemars(with = "Vec<String>")]
     pub allowed_hosts: Vec<Nqn>,
-    /// The holds that keep it from being deleted: those of operators, and of running exports and backups.
+    /// The holds that keep the snapshot from being deleted, set by operators or by running exports and backups.
     pub holds: Vec<String>,
-    /// Whether Weft has taken it for an export or a backup.
+    /// Whether Weft took the snapshot for an export or a backup.
     pub internal: bool,
 }
 
@@ -119,25 +119,25 @@ impl SnapshotInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct ScheduleInfo {
-    /// The name of its volume.
+    /// The name of the schedule's volume.
     pub volume: String,
-    /// Its interval.
+    /// The interval between snapshots.
     pub every_seconds: u64,
-    /// How many of its snapshots stay.
+    /// How many of the schedule's snapshots are kept.
     pub keep: u32,
-    /// When it last took one, in seconds since 1970.
+    /// When the schedule last requested a snapshot, in seconds since 1970.
     pub last_at: Option<u64>,
-    /// The selector that the volume has it from; `None` for its own.
+    /// The label selector through which the volume has this schedule; `None` for the volume's own schedule.
     pub selector: Option<String>,
 }
 
 impl Client {
-    /// Takes a snapshot called `name` of each of `volumes`, all at one point, and waits until they exist. An attempt that
-    /// an owner gives up, because it or another has changed or is slow, is repeated.
+    /// Takes a snapshot called `name` of each of `volumes`, all at one point in time, and waits until the snapshots
+    /// exist. Retries if an owner aborts the attempt because one of the owners has changed or is slow.
     ///
     /// # Errors
     /// `Invalid` for a malformed name. `Refused` if the name is taken, at a limit, or if the snapshots could not be taken
-    /// within the timeout. None of them exists then.
+    /// within the timeout. None of the snapshots exists then.
     pub async fn create_snapshots(
         &self,
         volumes: &[impl AsRef<str> + Sync],
@@ -156,7 +156,7 @@ impl Client {
         Ok(taken.into_iter().map(|(_, info)| info).collect())
     }
 
-    /// Does [`Self::create_snapshots`] with the commands that `create` a snapshot, and `delete` one that has timed out.
+    /// Implements [`Self::create_snapshots`]. `create` and `delete` build the commands; `delete` is used after a timeout.
     pub(crate) async fn take_snapshots(
         &self,
         ids: &[VolumeId],
@@ -202,8 +202,8 @@ impl Client {
         }
     }
 
-    /// Lists the snapshots of a volume, or for `None` of all, from the oldest to the newest. Only with a volume are the
-    /// data counted that each alone holds.
+    /// Lists the snapshots of `volume`, or of all volumes for `None`. Each volume's snapshots go from oldest to newest.
+    /// `exclusive_bytes` is counted only if a volume is given.
     pub async fn snapshots(&self, volume: Option<&str>) -> Result<Vec<SnapshotInfo>> {
         let map = self.map().await?;
         let named = volume.map(|name| volume_named(&map, name)).transpose()?;
@@ -238,10 +238,10 @@ impl Client {
         Ok(listed.map(info).collect())
     }
 
-    /// Deletes a snapshot. Its space returns in the background.
+    /// Deletes a snapshot. Its space is freed in the background.
     ///
     /// # Errors
-    /// `Refused` if it has clones or holds, or if it has hosts and `force` is not set.
+    /// `Refused` if the snapshot has clones or holds, or if it has hosts and `force` is not set.
     pub async fn delete_snapshot(&self, volume: &str, name: &str, force: bool) -> Result<SnapshotInfo> {
         let map = self.map().await?;
         let found = volume_named(&map, volume)?;
@@ -261,7 +261,7 @@ impl Client {
         Ok(SnapshotInfo::new(&map, found, id, snapshot))
     }
 
-    /// Gives a volume the contents of its snapshot, and waits until it serves them. All its snapshots stay.
+    /// Reverts a volume to one of its snapshots, and waits until the volume serves those contents. All snapshots are kept.
     ///
     /// # Errors
     /// `Refused` if the volume is attached, or if the revert has not finished at the timeout.
@@ -290,7 +290,7 @@ impl Client {
         Ok(SnapshotInfo::new(&map, found, snapshot, known))
     }
 
-    /// Lets a host read a snapshot, and returns the commands that connect it.
+    /// Lets a host read a snapshot, and returns the commands with which the host connects.
     pub async fn attach_snapshot(&self, volume: &str, name: &str, host: &Nqn) -> Result<HostAttachment> {
         let host = parse::nqn(host.as_str()).map_err(Error::invalid)?;
         let map = self.map().await?;
@@ -308,7 +308,7 @@ impl Client {
         ))
     }
 
-    /// Takes a snapshot from a host, and closes its connections.
+    /// Revokes a host's access to a snapshot, and closes the host's connections.
     pub async fn detach_snapshot(&self, volume: &str, name: &str, host: &str) -> Result<Detachment> {
         let map = self.map().await?;
         let found = volume_named(&map, volume)?;
@@ -346,8 +346,8 @@ impl Client {
         self.propose(command.into()).await.map(drop)
     }
 
-    /// Has the cluster take a snapshot in each interval of `every`, and keep the last `keep`. With 0 the schedule is
-    /// removed, and its snapshots stay. Returns the volume's schedules.
+    /// Makes the cluster take a snapshot once per interval `every`, and keep the last `keep` snapshots. A `keep` of 0
+    /// removes the schedule, but not its snapshots. Returns the volume's schedules.
     ///
     /// # Errors
     /// `Refused` for values out of range. `NotFound` if there is no schedule to remove.
@@ -378,7 +378,7 @@ impl Client {
         self.schedules(Some(volume)).await
     }
 
-    /// Lists the schedules of a volume, or for `None` of all.
+    /// Lists the schedules of `volume`, or of all volumes for `None`.
     pub async fn schedules(&self, volume: Option<&str>) -> Result<Vec<ScheduleInfo>> {
         let map = self.map().await?;
         let named = volume.map(|name| volume_named(&map, name)).transpose()?;
@@ -404,7 +404,7 @@ impl Client {
 
 pub(crate) fn snapshot_named<'a>(volume: &'a Volume, name: &str) -> Result<(SnapshotId, &'a Snapshot)> {
     volume.services.snapshot_named(name).ok_or_else(|| {
-        // The newest are enough to see a typing error.
+        // The newest names are enough for the user to spot a typing error.
         let newest = volume.services.snapshots.values().rev().take(20);
         Error::not_found(
             "snapshot",

@@ -33,55 +33,55 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct VolumeSpec {
-    /// Its name; see [`validate::name`].
+    /// The volume's name; see [`validate::name`].
     pub name: String,
-    /// Its size, a multiple of 1 MiB.
+    /// The volume's size, a multiple of 1 MiB.
     pub size_bytes: u64,
-    /// The name of its pool.
+    /// The name of the volume's pool.
     pub pool: String,
-    /// Its erasure code; `None` for the pool's default.
+    /// The volume's erasure code; `None` for the pool's default.
     pub geometry: Option<Geometry>,
-    /// Whether `geometry` may be `K+0`, which loses the volume with any one of its drives.
+    /// Whether `geometry` may be `K+0`. The loss of any one of the volume's drives then destroys the volume.
     pub no_redundancy: bool,
     /// The logical block size that hosts see: 512 or 4096.
     pub block_bytes: u32,
     /// Hosts that are attached from the start.
     pub allowed_hosts: BTreeSet<Nqn>,
-    /// Whether its data is encrypted on the drives.
+    /// Whether the volume's data is encrypted on the drives.
     pub encrypt: bool,
-    /// Its compression; `None` for the pool's default.
+    /// The volume's compression; `None` for the pool's default.
     pub compression: Option<Compression>,
-    /// Its labels.
+    /// The volume's labels.
     pub labels: Labels,
-    /// Its filters, from the host's side down.
+    /// The volume's filters. The first filter is nearest to the host.
     pub filters: Vec<FilterSpec>,
 }
 
-/// What a user may choose for a volume that has a source: a snapshot, an image or a backup. The fields are described at
-/// [`VolumeSpec`]; those that are not set come from the source.
+/// The settings that a user may choose for a volume with a source: a snapshot, an image or a backup. The fields are
+/// described at [`VolumeSpec`]. A field that is not set comes from the source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct VolumeOptions {
-    /// Its size.
+    /// The volume's size.
     pub size_bytes: Option<u64>,
-    /// Its pool.
+    /// The volume's pool.
     pub pool: Option<String>,
-    /// Its erasure code.
+    /// The volume's erasure code.
     pub geometry: Option<Geometry>,
     /// Whether `geometry` may be `K+0`.
     pub no_redundancy: bool,
-    /// Whether it is encrypted even if its source is not.
+    /// Whether the volume is encrypted even if its source is not.
     pub encrypt: bool,
-    /// Its compression.
+    /// The volume's compression.
     pub compression: Option<Compression>,
-    /// Its labels. It gets none from its source.
+    /// The volume's labels. The source's labels are not inherited.
     pub labels: Labels,
-    /// Filters above those of its source.
+    /// Filters to add above the source's filters.
     pub filters: Vec<FilterSpec>,
 }
 
 impl VolumeSpec {
-    /// A volume in the pool `default`, with the pool's erasure code, 4096-byte blocks and no hosts.
+    /// Returns the settings for a volume in the pool `default`, with the pool's erasure code, 4096-byte blocks and no hosts.
     #[must_use]
     pub fn new(name: impl Into<String>, size_bytes: u64) -> Self {
         Self {
@@ -99,7 +99,7 @@ impl VolumeSpec {
         }
     }
 
-    /// Changes the fields that `options` has.
+    /// Overrides the fields that are set in `options`. Labels and filters are added to the existing ones.
     pub fn apply(&mut self, options: &VolumeOptions) {
         if let Some(pool) = options.pool.clone().filter(|pool| *pool != self.pool) {
             (self.pool, self.geometry, self.no_redundancy) = (pool, None, false);
@@ -143,7 +143,8 @@ impl VolumeSpec {
             allowed_hosts: hosts.collect::<Result<_, _>>().map_err(Error::invalid)?,
             presentation: Presentation::All,
             preferred: None,
-            // Below level 5 no pool has a default, and the field would be refused.
+            // Below level 5 the field would be refused. `off` can be omitted there, because no pool has a default
+            // compression.
             compression: self
                 .compression
                 .filter(|wanted| !wanted.is_off() || map.supports(Feature::Compression)),
@@ -170,9 +171,9 @@ pub enum VolumeState {
     Deleting,
     /// The volume is encrypted, and its owner lacks the key.
     Locked,
-    /// The volume is a clone, and its base is unavailable.
+    /// The volume reads from a clone's base or from the pool's store of shared blocks, and that source is unavailable.
     WaitingForBase,
-    /// An import or a restore has not finished the volume, so no host can use it.
+    /// An import or a restore has not finished writing the volume, so no host can use it.
     Unfinished,
     /// The volume has a filter that its owner cannot run.
     WaitingForFilter,
@@ -201,18 +202,18 @@ pub struct VolumeDetails {
     /// The volume's entry in the cluster map.
     #[serde(flatten)]
     pub volume: Volume,
-    /// Its state.
+    /// The volume's state.
     #[serde(serialize_with = "as_display")]
     pub state: VolumeState,
-    /// The health of its weakest band; `None` while it is being deleted.
+    /// The health of the volume's weakest band; `None` while the volume is being deleted.
     pub health: Option<VolumeHealth>,
-    /// Further failure domains that may fail without making any of its data unreadable.
+    /// How many more failure domains may fail without making any of the volume's data unreadable.
     pub failures_to_spare: Option<u8>,
     /// Data that hosts have stored; `None` if the owner did not report it.
     pub stored_bytes: Option<u64>,
-    /// The name of the node that it is pinned to.
+    /// The name of the node that the volume is pinned to.
     pub pinned_to: Option<String>,
-    /// Drive space of the data that is still in another erasure code.
+    /// Drive space of the data that still has to be re-encoded in the volume's erasure code.
     pub reencode_bytes: u64,
     /// As [`OwnedVolume::live_bytes`](crate::OwnedVolume::live_bytes); `None` if the owner did not report it.
     pub live_bytes: Option<u64>,
@@ -232,11 +233,11 @@ pub struct VolumeDetails {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct SizedVolume {
-    /// Its size.
+    /// The volume's size.
     pub bytes: u64,
-    /// Its name.
+    /// The volume's name.
     pub volume: String,
-    /// The erasure code that it got, if it was created now and is no clone.
+    /// The volume's erasure code, if this call created the volume and it is not a clone.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ec: Option<String>,
 }
@@ -245,21 +246,21 @@ pub struct SizedVolume {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct MovedVolume {
-    /// The name of the node that serves it now.
+    /// The name of the node that now owns the volume.
     pub owner: String,
-    /// Its name.
+    /// The volume's name.
     pub volume: String,
-    /// Whether it is pinned to that node. A cluster below level 2 has no pins, and moves no volumes by itself.
+    /// Whether the volume is pinned to that node. A cluster below level 2 has no pins, and moves no volumes by itself.
     pub pinned: bool,
 }
 
-/// A volume whose owner the cluster chooses.
+/// A volume that was unpinned, so that the cluster chooses its owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct UnpinnedVolume {
-    /// Its name.
+    /// The volume's name.
     pub volume: String,
-    /// The name of the node that it was pinned to.
+    /// The name of the node that the volume was pinned to.
     pub unpinned_from: Option<String>,
 }
 
@@ -267,11 +268,11 @@ pub struct UnpinnedVolume {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct RenamedVolume {
-    /// Its new name.
+    /// The volume's new name.
     pub volume: String,
-    /// Its former name.
+    /// The volume's former name.
     pub previous_name: String,
-    /// Its subsystem NQN, which has not changed.
+    /// The volume's subsystem NQN, which has not changed.
     pub subnqn: Nqn,
 }
 
@@ -279,15 +280,15 @@ pub struct RenamedVolume {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct DeletedVolume {
-    /// Its name.
+    /// The volume's name.
     pub volume: String,
-    /// Its place in the trash, unless it is gone.
+    /// The volume's entry in the trash; `None` if the volume was deleted permanently.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trash: Option<TrashedVolume>,
 }
 
 impl Client {
-    /// Lists all volumes but those in the trash.
+    /// Lists all volumes, except those in the trash and the hidden stores of de-duplication.
     pub async fn volumes(&self) -> Result<Vec<VolumeDetails>> {
         let map = self.map().await?;
         let volumes: Vec<_> = map
@@ -327,7 +328,8 @@ impl Client {
     pub async fn create_volume(&self, spec: &VolumeSpec) -> Result<SizedVolume> {
         let map = self.map_without_volumes().await?;
         let mut new = self.new_volume(&map, spec).await?;
-        // The pool's default may change when a server joins, and the result names the code that the volume has.
+        // Fix the erasure code now: the pool's default may change when a server joins, and the result must name the
+        // actual code.
         let geometry = *new.geometry.get_or_insert(pool_named(&map, &spec.pool)?.geometry);
         let command = match spec.encrypt {
             true => {
@@ -343,7 +345,7 @@ impl Client {
         })
     }
 
-    /// Proposes the `command` that creates a volume by `spec`.
+    /// Proposes `command`, which creates the volume that `spec` describes.
     pub(crate) async fn propose_volume(
         &self,
         map: &ClusterMap,
@@ -368,7 +370,7 @@ impl Client {
     /// data is copied.
     ///
     /// # Errors
-    /// `Refused` if the node is down or being drained, or if the move has not finished at the timeout.
+    /// `Refused` if the node is down, is being drained or lacks a filter, or if the move has not finished at the timeout.
     pub async fn move_volume(&self, name: &str, to: &str) -> Result<MovedVolume> {
         let map = self.map().await?;
         let (volume, node) = (volume_named(&map, name)?.id, node_named(&map, to)?.id);
@@ -441,7 +443,7 @@ impl Client {
     /// Grows a volume to `size_bytes`, a multiple of 1 MiB.
     ///
     /// # Errors
-    /// `Invalid` for a malformed size. `Refused` if it is below the current size or above the maximum.
+    /// `Invalid` for a malformed size. `Refused` if `size_bytes` is below the current size or above the maximum.
     pub async fn resize_volume(&self, name: &str, size_bytes: u64) -> Result<SizedVolume> {
         let change = VolumeChange {
             size_bytes: Some(size_bytes),
@@ -455,7 +457,7 @@ impl Client {
         })
     }
 
-    /// Gives a volume another name. Its NQN stays, and hosts and guests keep using it.
+    /// Renames a volume. The NQN does not change, and hosts and guests keep using the volume.
     ///
     /// # Errors
     /// `Invalid` for a malformed name. `Refused` if another volume has the name, or below level 3.
@@ -472,12 +474,12 @@ impl Client {
         })
     }
 
-    /// Deletes a volume with its snapshots, and waits until it is gone. It goes to the trash instead if its pool keeps
-    /// deleted volumes, if it has clones, or while it is exported or backed up.
+    /// Deletes a volume with its snapshots, and waits until the volume is gone. The volume goes to the trash instead if
+    /// its pool keeps deleted volumes, if it has clones, or while it is being exported or backed up.
     ///
     /// # Errors
-    /// `Refused` if `force` is not set and it is attached or would lose snapshots, or if the deletion has not finished at
-    /// the timeout.
+    /// `Refused` if `force` is not set and the volume is attached or would lose snapshots, or if the deletion has not
+    /// finished at the timeout.
     pub async fn delete_volume(&self, name: &str, force: bool) -> Result<DeletedVolume> {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
@@ -529,7 +531,7 @@ impl Client {
         })
     }
 
-    /// Deletes a volume that holds nothing of value, such as one whose import has failed. It bypasses the trash.
+    /// Deletes a volume that holds nothing of value, for example after a failed import. Bypasses the trash.
     pub async fn discard_volume(&self, name: &str) -> Result<()> {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;

@@ -8,18 +8,18 @@ use rustix::io::Errno;
 use crate::superblock::Superblock;
 use crate::{filesystem, format, mounts, tools};
 
-/// A device with less room than this behind its file system has not been resized. Both `mkfs` programs leave out a last
-/// group that is too small, which for XFS is less than 16 MiB.
+/// The unused space behind a file system from which its device counts as resized. Less can be left by `mkfs`: both `mkfs`
+/// binaries omit a last group that is too small, which for XFS means less than 16 MiB.
 const GROWTH_BYTES_MIN: u64 = 32 << 20;
 
-/// Most lines of a checker's report that go into an error.
+/// The maximum number of lines of a checker's report that an error quotes.
 const REPORT_LINES_MAX: usize = 6;
 
 fn superblock(device: &Path) -> anyhow::Result<Option<Superblock>> {
     Ok(Superblock::parse(&mounts::read_block(device, 0)?))
 }
 
-/// Whether the file system on `device`, which is not mounted, has to be recovered before it shows all synced files.
+/// Whether the unmounted file system on `device` needs its journal replayed before it shows all synced files.
 ///
 /// # Errors
 /// The device cannot be read.
@@ -30,10 +30,10 @@ pub fn needs_recovery(device: &Path) -> anyhow::Result<bool> {
     })
 }
 
-/// Recovers the file system of a device that no other host has. XFS is mounted at `directory` for a moment.
+/// Replays the journal of a device that no other host uses. XFS is mounted briefly at `directory`.
 ///
 /// # Errors
-/// It has damage that needs an administrator.
+/// The file system has damage that an administrator must repair.
 pub fn recover(device: &Path, directory: &Path, kind: &str, options: &[String]) -> anyhow::Result<()> {
     if kind == "xfs" {
         replay_xfs(device, directory, options, true)?;
@@ -48,16 +48,16 @@ pub fn recover(device: &Path, directory: &Path, kind: &str, options: &[String]) 
     Ok(())
 }
 
-/// Prepares a file system for a mount for writing, at `directory` and with `options`.
+/// Prepares a file system to be mounted for writing, at `directory` and with `options`.
 ///
-/// ext4 is repaired if it has recorded an error. XFS checks its metadata as the kernel reads it. Both are checked in
-/// full if they are about to grow.
+/// ext4 is repaired if it has recorded an error. XFS checks its metadata as the kernel reads it. Either file system is
+/// checked in full if it is about to grow.
 ///
 /// # Errors
-/// It has damage that needs an administrator.
+/// The file system has damage that an administrator must repair.
 pub fn before_writing(device: &Path, directory: &Path, kind: &str, options: &[String]) -> anyhow::Result<()> {
     format::finish(device)?;
-    // It is mounted at another directory already, or else the mount will fail.
+    // The device is in use: either it is already mounted at another directory, or the mount will fail.
     if mounts::is_claimed(device) {
         return Ok(());
     }
@@ -68,7 +68,7 @@ pub fn before_writing(device: &Path, directory: &Path, kind: &str, options: &[St
         "ext4" if will_grow => e2fsck(device, "-pf"),
         "ext2" | "ext3" | "ext4" => e2fsck(device, "-p"),
         "xfs" if will_grow => {
-            // xfs_repair would take the changes in the log for damage.
+            // xfs_repair would mistake unreplayed changes in the log for damage.
             if needs_recovery(device)? {
                 replay_xfs(device, directory, options, false)?;
             }
@@ -78,22 +78,23 @@ pub fn before_writing(device: &Path, directory: &Path, kind: &str, options: &[St
     }
 }
 
-/// Only the kernel can replay the log of XFS. A caller that is killed here leaves the mount that it has asked for.
+/// Replays the XFS log by mounting and unmounting, because only the kernel can replay it. A caller that is killed in
+/// between leaves behind a mount that it had asked for.
 fn replay_xfs(device: &Path, directory: &Path, options: &[String], is_read_only: bool) -> anyhow::Result<()> {
     filesystem::mount(device, directory, "xfs", options, is_read_only)?;
     mounts::unmount(directory)
 }
 
-/// Replays the journal, and makes the repairs that need no decision.
+/// Runs `e2fsck`, which replays the journal and makes the repairs that need no decision by an administrator.
 fn e2fsck(device: &Path, flags: &str) -> anyhow::Result<()> {
-    // With 1 and 2 it has corrected all that it has found.
+    // Exit codes 1 and 2 mean that e2fsck has corrected every error that it found.
     if let Some(report) = run_checker("e2fsck", flags, device, &[0, 1, 2])? {
         tracing::warn!(device = %device.display(), report, "e2fsck has repaired the file system");
     }
     Ok(())
 }
 
-/// Returns the end of the checker's report, unless its exit code is 0.
+/// Runs a checker, and fails unless the exit code is `accepted`. Returns the end of the report, or `None` for exit code 0.
 fn run_checker(
     program: &str,
     flags: &str,
@@ -116,7 +117,7 @@ fn run_checker(
     }
 }
 
-/// Says why the file system that is mounted at `directory` fails its users' I/O, if it does.
+/// Returns why the file system mounted at `directory` fails I/O, or `None` if it works.
 ///
 /// # Errors
 /// The kernel's table of mounts cannot be read.
@@ -124,7 +125,7 @@ pub fn failure(directory: &Path) -> anyhow::Result<Option<String>> {
     let entry =
         mounts::entry(directory).with_context(|| format!("cannot examine {}", directory.display()))?;
     let has = |options: &str, wanted: &str| options.split(',').any(|option| option == wanted);
-    // ext4 still answers stat after a shutdown. Both file systems refuse this before they read anything.
+    // After a shutdown, stat still succeeds on ext4. Both file systems fail getxattr then, before they read anything.
     let state = if rustix::fs::getxattr(directory, "user.weft", &mut [0_u8; 1]) == Err(Errno::IO) {
         "has shut down"
     } else if has(&entry.filesystem_options, "emergency_ro")
@@ -140,7 +141,7 @@ pub fn failure(directory: &Path) -> anyhow::Result<Option<String>> {
     )))
 }
 
-/// Says that the mounted file system of `device` has recorded errors, if it has. Only ext4 goes on after one.
+/// Returns a message if the mounted file system of `device` has recorded errors. Only ext4 keeps running after an error.
 #[must_use]
 pub fn damage(device: &Path) -> Option<String> {
     let attributes = Path::new("/sys/fs/ext4").join(device.file_name()?);
@@ -153,7 +154,7 @@ pub fn damage(device: &Path) -> Option<String> {
     })
 }
 
-/// Fails if a mounted file system is dead, or is damaged and has room to grow.
+/// Fails if a mounted file system no longer serves I/O, or is damaged and has room to grow.
 pub(crate) fn before_growing(device: &Path, directory: &Path) -> anyhow::Result<()> {
     if let Some(failure) = failure(directory)? {
         bail!(failure);

@@ -1,4 +1,4 @@
-//! Volumes, and the trash.
+//! The REST operations on volumes and on the trash.
 
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -231,11 +231,11 @@ pub(super) fn operations() -> Vec<Operation> {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Selection {
-    /// Only the volumes with these labels, such as `app=db,tier!=test`.
+    /// Lists only the volumes with these labels, such as `app=db,tier!=test`.
     selector: Option<LabelSelector>,
-    /// The most items to return. Default: 100.
+    /// The maximum number of items to return. Default: 100.
     limit: Option<Bounded<1, 1000>>,
-    /// The field `next` of the page before.
+    /// The field `next` of the previous page.
     after: Option<String>,
 }
 
@@ -243,29 +243,30 @@ async fn info(call: &Call, name: &str) -> Result<Json<VolumeInfo>> {
     Ok(Json(call.client().volume(name).await?.info))
 }
 
-/// Declares an input with the given fields and those of [`VolumeOptions`]. serde cannot flatten a struct into one that
-/// refuses unknown fields.
+/// Declares a request body with the given fields and those of [`VolumeOptions`]. It is a macro because serde cannot
+/// flatten a struct into a struct that refuses unknown fields.
 macro_rules! with_volume_options {
     (struct $name:ident { $($fields:tt)* }) => {
         #[derive(Debug, Deserialize, JsonSchema)]
         #[serde(deny_unknown_fields)]
         struct $name {
             $($fields)*
-            /// The volume's size. Default: that of its source.
+            /// The volume's size. Default: the size of the source.
             size_bytes: Option<$crate::values::Size>,
-            /// Its pool. Default: that of a clone's source, otherwise `default`.
+            /// The volume's pool. Default: for a clone, the source's pool; otherwise `default`.
             pool: Option<$crate::values::Name>,
-            /// Its erasure code. Default: that of a clone's source in its pool, otherwise the pool's.
+            /// The volume's erasure code. Default: for a clone in its source's pool, the source's code; otherwise the
+            /// pool's.
             ec: Option<$crate::values::ErasureCode>,
-            /// Allow an erasure code without parity. The loss of any one of its drives then destroys the volume.
+            /// Allow an erasure code without parity. The loss of any one of the volume's drives then destroys the volume.
             #[serde(default)]
             no_redundancy: bool,
-            /// Encrypt its data on the drives, even if its source is not encrypted.
+            /// Encrypt the volume's data on the drives, even if the source is not encrypted.
             #[serde(default)]
             encrypt: bool,
-            /// Its compression. Default: that of its source, otherwise the pool's.
+            /// The volume's compression. Default: the source's compression, otherwise the pool's.
             compression: Option<$crate::values::Codec>,
-            /// Its filters, above those of its source; the first is nearest to the host.
+            /// Filters to add above the source's filters. The first filter is nearest to the host.
             #[serde(default)]
             filters: Vec<$crate::values::Filter>,
         }
@@ -291,11 +292,11 @@ pub(super) use with_volume_options;
 with_volume_options!(
     struct NewVolume {
         name: Name,
-        /// `VOLUME@SNAPSHOT` that it starts as. Without it the volume is empty, and needs `size_bytes`.
+        /// The snapshot to clone, as `VOLUME@SNAPSHOT`. Without this field the volume is empty, and needs `size_bytes`.
         clone_of: Option<String>,
-        /// The logical block size that hosts see. Default: that of a clone's source, otherwise 4096.
+        /// The logical block size that hosts see. Default: for a clone, the source's block size; otherwise 4096.
         block_bytes: Option<BlockSize>,
-        /// Its labels.
+        /// The volume's labels.
         labels: Option<ByLabel<LabelValue>>,
     }
 );
@@ -333,25 +334,25 @@ async fn create(call: Call, new: NewVolume) -> Result<Created<VolumeInfo>> {
     })
 }
 
-/// A field that is absent keeps its value. If one field is refused, none is changed.
+/// The settings to change. An absent field keeps its value. If one field is refused, no field is changed.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Change {
-    /// Its NQN stays.
+    /// The new name. The volume's NQN does not change.
     name: Option<Name>,
-    /// Volumes cannot shrink.
+    /// The new size. Volumes cannot shrink.
     size_bytes: Option<Size>,
-    /// The codec of later writes.
+    /// The compression codec for later writes.
     compression: Option<Codec>,
-    /// Commands per second over all paths: at least 10, or 0 for any number.
+    /// The limit on commands per second over all paths: at least 10, or 0 for no limit.
     max_iops: Option<Bounded<0, { *Qos::IOPS.end() }>>,
-    /// Bytes read and written per second: at least 1 MiB, or 0 for any number.
+    /// The limit on bytes read and written per second: at least 1 MiB, or 0 for no limit.
     max_bytes_per_second: Option<Bounded<0, { *Qos::BYTES_PER_SECOND.end() }>>,
-    /// For how long unused allowance is saved, in milliseconds.
+    /// How long unused allowance is saved for a burst, in milliseconds.
     burst_ms: Option<within!(Qos::BURST_MS)>,
-    /// Its share beside other busy volumes of the same owner.
+    /// The volume's share relative to other busy volumes of the same owner.
     weight: Option<within!(Qos::WEIGHT)>,
-    /// The labels to set, with `null` for those to remove. The others stay.
+    /// The labels to set. The value `null` removes a label. Labels that are not named are kept.
     labels: Option<ByLabel<Option<LabelValue>>>,
 }
 
@@ -375,7 +376,7 @@ async fn change(call: Call, given: Change) -> Result<Json<VolumeInfo>> {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Move {
-    /// The new owner.
+    /// The node that becomes the owner.
     node: Name,
 }
 
@@ -384,7 +385,7 @@ struct Move {
 struct PoolMove {
     /// The new pool.
     pool: Name,
-    /// The volume's erasure code there. Default: the pool's.
+    /// The volume's erasure code in the new pool. Default: the new pool's code.
     ec: Option<ErasureCode>,
     /// Allow an erasure code without parity.
     #[serde(default)]
@@ -403,14 +404,14 @@ struct Reencode {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Restore {
-    /// Default: the name that it had.
+    /// The name of the restored volume. Default: its name before the deletion.
     name: Option<Name>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Salvage {
-    /// Only report what would be lost. A salvage cannot be undone, so this has no default.
+    /// Only report what would be lost. A salvage cannot be undone, so this field has no default.
     dry_run: bool,
     /// States that this node, the volume's former owner, is powered off. Needed only if a dry run asks for it.
     powered_off: Option<Name>,
@@ -419,7 +420,7 @@ struct Salvage {
 async fn salvage(call: Call, given: Salvage) -> Result<Task> {
     let pending = call.client().preview_salvage(&call["volume"]).await?;
     let (dry_run, powered_off) = (given.dry_run, given.powered_off.clone().map(|node| node.0));
-    // The preview is part of the request: it has replaced that of any earlier job.
+    // The preview is part of the job's identity, because it has replaced the preview of any earlier job.
     call.service.jobs.start(
         &call,
         ("salvage", &call["volume"]),

@@ -1,4 +1,4 @@
-//! The adapters that are managed over the network.
+//! Adding, listing and removing managed adapters: adapters that clients control over the network.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use super::handle::{AdapterHandle, Remote};
 use crate::adapter_protocol::{AttachmentStatus, Protocol, Request, Status};
 use crate::{Client, Error, ErrorKind, Result, validate};
 
-/// How long a list waits for one adapter, and how many it asks at once.
+/// How long to wait for one adapter's status, and how many adapters a listing queries at once.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 const CALLS_MAX: usize = 128;
 
@@ -24,19 +24,19 @@ const CALLS_MAX: usize = 128;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct AdapterInfo {
-    /// Its name.
+    /// The adapter's name.
     pub name: String,
-    /// Its management address.
+    /// The adapter's management address.
     pub address: String,
-    /// The name of its credential, in a secure cluster.
+    /// The name of the adapter's credential, in a secure cluster.
     pub credential: Option<String>,
-    /// Why it has not reported its state. The other fields are empty then.
+    /// Why the adapter did not report its state. If set, `version`, `socket_directories` and `attachments` are empty.
     pub error: Option<String>,
-    /// Its release and commit.
+    /// The adapter's release and commit.
     pub version: Option<String>,
-    /// The directories under which it creates sockets.
+    /// The directories under which the adapter creates sockets.
     pub socket_directories: Vec<PathBuf>,
-    /// Its attachments to this cluster's volumes.
+    /// The adapter's attachments to this cluster's volumes.
     pub attachments: Vec<AdapterSocketInfo>,
 }
 
@@ -52,11 +52,11 @@ pub struct AdapterSocketInfo {
     pub protocol: Protocol,
     /// Whether a virtual machine is connected.
     pub guest_connected: bool,
-    /// Its paths to the volume.
+    /// The number of paths to the volume.
     pub paths: usize,
-    /// Those that take commands.
+    /// The number of paths that accept commands.
     pub usable_paths: usize,
-    /// Whether its traffic with the nodes is encrypted.
+    /// Whether the attachment's traffic with the nodes is encrypted.
     pub encrypted: bool,
 }
 
@@ -64,7 +64,7 @@ pub struct AdapterSocketInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct RemovedAdapter {
-    /// Its name.
+    /// The adapter's name.
     pub adapter: String,
 }
 
@@ -100,7 +100,7 @@ impl AdapterInfo {
     }
 }
 
-/// The state of the cluster that calls to adapters need.
+/// The part of the cluster state that is needed to call adapters.
 struct Registry<'a> {
     client: &'a Client,
     map: ClusterMap,
@@ -148,7 +148,7 @@ impl Client {
         let mut trust = None;
         if !map.security.is_open() {
             let list = self.explain(self.metadata.trust_list().await).await?;
-            // The adapter checks this too, but a list would only show each one's refusal.
+            // Each adapter checks the role too, but a listing would then show one refusal per adapter instead of failing.
             let own = self.identity().presented();
             let mut grants = list.credentials.values();
             if !grants
@@ -168,7 +168,7 @@ impl Client {
         })
     }
 
-    /// Lists the managed adapters, and asks each for its state.
+    /// Lists the managed adapters, and queries the state of each.
     pub async fn adapters(&self) -> Result<Vec<AdapterInfo>> {
         let registry = self.adapter_registry().await?;
         let calls = Vec::from_iter(
@@ -187,17 +187,17 @@ impl Client {
         Ok(registry.describe(name, registry.named(name)?).await)
     }
 
-    /// Returns the way to a managed adapter.
+    /// Returns a handle for calls to a managed adapter.
     pub async fn managed_adapter(&self, name: &str) -> Result<AdapterHandle> {
         let registry = self.adapter_registry().await?;
         Ok(registry.known_remote(name, registry.named(name)?)?.into_handle())
     }
 
-    /// Records the management address of an adapter, or a new one. In a secure cluster the adapter has to prove the
-    /// credential with the name `credential`, by default its own name.
+    /// Records or changes the management address of an adapter. In a secure cluster the adapter must authenticate with
+    /// the credential named `credential`, which defaults to `name`.
     ///
     /// # Errors
-    /// `Unreachable` if it does not respond. `Refused` if it has another name, or another adapter has that name.
+    /// `Unreachable` if the adapter does not respond. `Refused` if it is not called `name`, or another adapter is.
     pub async fn add_adapter(
         &self,
         name: &str,
@@ -226,7 +226,7 @@ impl Client {
         self.set_adapter(name, Some(adapter)).await.map(|()| info)
     }
 
-    /// Forgets an adapter's management address. Its attachments stay.
+    /// Removes an adapter's management address from the cluster. The adapter keeps its attachments.
     pub async fn remove_adapter(&self, name: &str) -> Result<RemovedAdapter> {
         self.adapter_registry().await?.named(name)?;
         self.set_adapter(name, None).await?;
