@@ -15,15 +15,15 @@ use super::exit::Exit;
 use super::output::or_dash;
 use super::{Failure, Result, Session};
 
-/// What a credential may do.
+/// The values of `--role`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum RoleName {
-    /// Everything.
+    /// May do everything.
     #[value(alias = "admin")]
     Administrator,
-    /// Read the cluster's state and metrics.
+    /// May read the cluster's state and metrics.
     ReadOnly,
-    /// Manage the volumes of the pools in --pool, and nothing else.
+    /// May manage the volumes of the pools in --pool, and nothing else.
     VolumeOperator,
 }
 
@@ -32,21 +32,21 @@ pub(crate) enum RoleName {
 pub(crate) enum CredentialCommand {
     /// Create a credential for a person or a program, and write it to a file.
     Create {
-        /// Its name, under which `weft events` records its changes.
+        /// Credential name. `weft events` records the holder's changes under this name.
         name: String,
-        /// What it may do.
+        /// What the holder of the credential may do.
         #[arg(long, ignore_case = true)]
         role: RoleName,
-        /// A pool of a volume operator. May be repeated.
+        /// A pool whose volumes a volume operator may manage. May be repeated.
         #[arg(long, value_delimiter = ',')]
         pool: Vec<String>,
         /// The file to create. The default is NAME.pem.
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
-        /// How long it lasts if it is not used, from 3s to 3650d.
+        /// How long the credential stays valid if it is not used, from 3s to 3650d.
         #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = duration)]
         lifetime: Duration,
-        /// Let it expire after --lifetime even if it is used.
+        /// Let the credential expire after --lifetime even if it is used.
         #[arg(long)]
         no_renew: bool,
     },
@@ -54,16 +54,16 @@ pub(crate) enum CredentialCommand {
     List,
     /// Revoke a credential, and close its connections.
     Revoke {
-        /// Its name.
+        /// Credential name.
         name: String,
     },
-    /// Renew the credential in use now. Every command does that once half its lifetime has passed.
+    /// Renew the current credential now. Every command renews the credential once half its lifetime has passed.
     Renew,
-    /// Print the credential in use as a token for the REST API, the console and Redfish. It is as secret as the
-    /// credential's file, and valid until that expires or is revoked.
+    /// Print the current credential as a token for the REST API, the console and Redfish. The token is as secret as the
+    /// credential's file, and is valid until the credential expires or is revoked.
     Token,
-    /// Get an administrator's credential when all are lost or expired. Run it on the leader's server, as root or as the
-    /// agent's user.
+    /// Get an administrator's credential when all such credentials are lost or expired. Run this command on the leader's
+    /// server, as root or as the agent's user.
     Rescue {
         /// The configuration file of the agent on this server.
         #[arg(long, value_name = "FILE")]
@@ -79,7 +79,7 @@ pub(crate) enum CredentialCommand {
 pub(crate) enum TokenCommand {
     /// Print a token with which one node can join by itself.
     Create {
-        /// How long it can be used, from 3s to 3650d.
+        /// How long the token is valid, from 3s to 3650d.
         #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration)]
         lifetime: Duration,
     },
@@ -87,12 +87,12 @@ pub(crate) enum TokenCommand {
     List,
     /// Revoke a token.
     Revoke {
-        /// Its ID.
+        /// Token ID.
         id: String,
     },
 }
 
-/// Stores an administrator's credential where later commands find it.
+/// Saves an administrator's credential in `directory`, where later commands find it. Returns the file's path.
 pub(super) fn store(directory: &Path, credential: &Credential) -> Result<PathBuf> {
     let claims = credential.claims();
     let path = directory.join(match &claims.subject {
@@ -184,7 +184,7 @@ impl Session {
             }
             CredentialCommand::Token => {
                 let (name, token) = self.credentials.token(&self.client).await?;
-                // Nothing else, so that it can go to a file.
+                // Print only the token, so that the output can be redirected to a file.
                 self.output
                     .one(&json!({ "name": name, "token": token }), |_| format!("{token}\n"));
             }
@@ -242,7 +242,7 @@ impl Session {
                 let (info, token) = self.client.create_token(lifetime).await?;
                 let mut created = json!(info);
                 created["token"] = json!(token.reveal());
-                // Nothing else, so that it can go to a file.
+                // Print only the token, so that the output can be redirected to a file.
                 self.output.one(&created, |_| format!("{}\n", token.reveal()));
             }
             TokenCommand::List => {

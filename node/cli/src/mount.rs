@@ -1,4 +1,4 @@
-//! `weft volume mount`, and what it shares with `weft volume unmount`.
+//! `weft volume mount`, and the code that it shares with `weft volume unmount`.
 
 mod helper;
 mod persistent;
@@ -26,11 +26,11 @@ pub(crate) use self::unmount::UnmountArgs;
 use super::values::{TRANSPORTS, one_of};
 use super::{Result, Session};
 
-/// How this machine connects volumes.
+/// The options for how this machine connects volumes.
 #[derive(Debug, Args)]
 pub(crate) struct ConnectionArgs {
-    /// How volumes become block devices: by the kernel's NVMe/TCP host, or by a loop device over a FUSE file, which is
-    /// slower. `auto` takes the kernel if it can.
+    /// How volumes become block devices: through the kernel's NVMe/TCP host, or through a loop device over a FUSE file,
+    /// which is slower. `auto` uses the kernel if possible.
     #[arg(long, value_name = "METHOD", default_value = "auto")]
     #[arg(value_parser = one_of([("auto", Method::Auto), ("kernel", Method::Kernel), ("fuse", Method::Fuse)]))]
     pub(crate) attach: Method,
@@ -44,7 +44,7 @@ pub(crate) struct ConnectionArgs {
 pub(crate) struct MountArgs {
     /// Volume name.
     pub(crate) name: String,
-    /// Where to mount it. It is created if it does not exist.
+    /// The mount point. The directory is created if it does not exist.
     pub(crate) directory: PathBuf,
     /// Create a file system of this type if the volume holds no data.
     #[arg(long, value_name = "TYPE", value_parser = one_of(weft_host::filesystem::TYPES.map(|kind| (kind, kind))))]
@@ -52,11 +52,11 @@ pub(crate) struct MountArgs {
     /// Options for mount(8), separated by commas.
     #[arg(long, short)]
     pub(crate) options: Vec<String>,
-    /// Mount it again at each boot, until `weft volume unmount`. Needs systemd and the kernel's NVMe/TCP host.
+    /// Mount the volume again at each boot, until `weft volume unmount`. Needs systemd and the kernel's NVMe/TCP host.
     #[arg(long)]
     pub(crate) persistent: bool,
-    /// The transport to the nodes. rdma needs the kernel's NVMe host and rdma-core. Default: the one that the volume
-    /// is mounted with, or tcp.
+    /// The transport to the nodes. rdma needs the kernel's NVMe host and rdma-core. Default: the transport that the
+    /// volume is already mounted with, otherwise tcp.
     #[arg(long, value_parser = one_of(TRANSPORTS))]
     pub(crate) transport: Option<TransportType>,
     #[command(flatten)]
@@ -65,12 +65,12 @@ pub(crate) struct MountArgs {
 
 impl ConnectionArgs {
     pub(super) fn host(&self) -> anyhow::Result<Host> {
-        // The running program, even if its file has been replaced.
+        // `/proc/self/exe` is the running binary, even if its file has been replaced.
         let exporter = ["/proc/self/exe", "fuse-export"].map(Into::into);
         Host::new(&self.state_dir, self.attach, exporter.into()).context("--state-dir")
     }
 
-    /// Also waits for other commands on this machine, until the file is dropped.
+    /// Like `host`, and takes the lock that serializes mount commands on this machine. Dropping the file releases the lock.
     fn locked_host(&self) -> anyhow::Result<(Host, std::fs::File)> {
         ensure!(
             rustix::process::geteuid().is_root(),
@@ -89,8 +89,8 @@ pub(super) fn host_name() -> String {
         .to_owned()
 }
 
-/// Returns this machine's host NQN for mounts. Its machine ID keeps two machines of one name apart. A persistent mount
-/// keeps its NQN when the machine is renamed.
+/// Returns this machine's host NQN for mounts. A hash of the machine ID distinguishes two machines with the same name. A
+/// persistent mount keeps its NQN when the machine is renamed.
 fn own_nqn(saved: Option<&Saved>) -> anyhow::Result<Nqn> {
     if let Some(saved) = saved {
         return Ok(saved.target.host.clone());
@@ -111,7 +111,7 @@ fn unmount_if_mounted(host: &Host, volume: &str, directory: &Path) -> anyhow::Re
     Ok(())
 }
 
-/// Returns a directory, which need not exist, in the form in which it is stored.
+/// Returns the absolute path under which a mount point is stored. The directory need not exist.
 fn resolved(directory: &Path) -> anyhow::Result<PathBuf> {
     Ok(directory
         .canonicalize()
@@ -159,16 +159,16 @@ fn mount_if_needed(
         "{} has another mount; choose another directory",
         directory.display()
     );
-    // A read-only mount is the way to save files from a file system that fails its check.
+    // Skip the check for a read-only mount, so that files can be saved from a file system that fails its check.
     if !is_read_only {
         check::before_writing(device, directory, kind, options)?;
     }
-    // systemd then unmounts it before it stops the network and this server's agent.
+    // With `_netdev`, systemd unmounts the file system before it stops the network and this server's agent.
     let options = [options, &["_netdev".to_owned()]].concat();
     filesystem::mount(device, directory, kind, &options, is_read_only)
 }
 
-/// Grows the file system to its device, once that has `bytes`.
+/// Waits until the device has the size `bytes`, then grows the file system to fill it. A failure only prints a warning.
 fn grow(
     host: &Host,
     volume: &str,
@@ -229,7 +229,7 @@ impl Session {
     pub(super) async fn mount(&self, mut args: MountArgs) -> Result<()> {
         let (host, _lock) = args.connection.locked_host()?;
         let info = self.client.volume(&args.name).await?.info;
-        // This machine knows a connected volume by the name that it had then.
+        // This machine's records use the name that the volume had when it was connected.
         let local = &host.name_of(&info.subnqn).unwrap_or_else(|| args.name.clone());
         let _volume_lock = weft_host::lock_subsystem(&info.subnqn)?;
         host.check_no_other_user(local, &info.subnqn)?;
@@ -262,7 +262,7 @@ impl Session {
         let mounted = self
             .connect_and_mount(&host, local, attached, transport, &args)
             .await;
-        // The disconnect fails if an earlier mount is still there, which then keeps its access.
+        // If an earlier mount still exists, the disconnect fails, and this host keeps its access to the volume.
         if mounted.is_err() && host.disconnect(local).is_ok() && saved.is_none() {
             let _ = self.client.detach_host(name, &nqn).await;
         }
@@ -275,7 +275,7 @@ impl Session {
         grow(&host, local, &device, &kind, directory, info.size_bytes)?;
         let missing = warn_of_missing_paths(&host, local);
 
-        // A repeated mount brings the addresses and secrets of a persistent one up to date.
+        // Repeating the command updates the addresses and secrets of a persistent mount.
         let place = if args.persistent {
             Some((resolved(directory)?, args.options.clone()))
         } else {
@@ -363,7 +363,7 @@ impl Session {
         Ok(kind.to_owned())
     }
 
-    /// Whether a volume, of which this machine is the only host, has data from `offset` on.
+    /// Whether a volume has data from `offset` on. This machine must be the volume's only host.
     async fn has_data(&self, name: &str, device: &Path, offset: u64) -> Result<bool> {
         if self.client.map().await?.supports(Feature::Contents) {
             Ok(self.client.contents(name).await?.has_data(offset).await?)
@@ -372,7 +372,7 @@ impl Session {
         }
     }
 
-    /// Also returns the host's TLS key.
+    /// Returns the connection settings for `attached`, with the host's secrets, and the host's TLS key.
     async fn target(
         &self,
         attached: HostAttachment,

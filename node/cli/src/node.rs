@@ -24,17 +24,17 @@ pub(crate) enum NodeCommand {
         /// Node name.
         node: String,
     },
-    /// Check whether nodes can be stopped now. Exits with 0 if every volume stays readable and writable and the Raft
-    /// group keeps its majority without them, and otherwise with 1 and the reasons.
+    /// Check whether nodes can be stopped now. Exits with 0 if, without these nodes, every volume stays readable and
+    /// writable and the Raft group keeps its majority. Otherwise prints the reasons and exits with 1.
     OkToStop {
         /// Names of the nodes that would be stopped together.
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
-        /// Also take the cluster's one reservation, so that no other caller is told to stop a node meanwhile. Without
-        /// --holder it ends when the nodes have started again.
+        /// Also take the cluster's single stop reservation, so that no other caller is told to stop a node meanwhile.
+        /// Without --holder, the reservation ends when the nodes have started again.
         #[arg(long)]
         reserve: bool,
-        /// Keep the reservation under this name until `weft node unreserve`. The same command renews it.
+        /// Keep the reservation under this name until `weft node unreserve`. Repeating the command renews the reservation.
         #[arg(long, value_name = "NAME", requires = "reserve")]
         holder: Option<String>,
         /// Time after which the reservation expires, from 5s to 1d. Default: 30m.
@@ -43,11 +43,11 @@ pub(crate) enum NodeCommand {
     },
     /// End the reservation of `weft node ok-to-stop --reserve`.
     Unreserve {
-        /// End it only if it has this name.
+        /// End the reservation only if it is held under this name.
         #[arg(long, value_name = "NAME")]
         holder: Option<String>,
     },
-    /// Hold rebuilds back while a node is down for planned work.
+    /// Postpone rebuilds while a node is down for planned work.
     #[command(subcommand)]
     Maintenance(MaintenanceCommand),
     /// Stop waiting for a node that is down: the data of its drives is rebuilt on other drives now.
@@ -60,23 +60,23 @@ pub(crate) enum NodeCommand {
         /// Node name.
         node: String,
     },
-    /// Move all data and volumes off a node, without lowering redundancy, so that it can be removed.
+    /// Move all data and volumes off a node, without lowering redundancy, so that the node can be removed.
     Drain {
         /// Node name.
         node: String,
         #[command(flatten)]
         args: DrainArgs,
     },
-    /// Make a node without drives a witness: it votes, and neither owns nor presents volumes. With a witness, two
-    /// servers survive the failure of either.
+    /// Make a node without drives a witness, which votes in Raft and neither owns nor presents volumes. With a witness, a
+    /// cluster of two servers survives the failure of either server.
     Witness {
         /// Node name.
         node: String,
-        /// Make it an ordinary node again.
+        /// Make the witness an ordinary node again.
         #[arg(long)]
         cancel: bool,
     },
-    /// Remove a node and its drives. Drain it first, or mark it out if it is lost.
+    /// Remove a node and its drives. Drain the node first, or mark it out if it is lost.
     Remove {
         /// Node name.
         node: String,
@@ -86,7 +86,7 @@ pub(crate) enum NodeCommand {
 /// `weft node maintenance …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum MaintenanceCommand {
-    /// Start or extend a node's maintenance. Until it ends, the node's absence starts no rebuild.
+    /// Start or extend a node's maintenance. Until the maintenance ends, the node's absence starts no rebuild.
     Start {
         /// Node name.
         node: String,
@@ -231,7 +231,7 @@ fn state_text(node: &Node, is_out: bool) -> String {
     parts.join(", ")
 }
 
-/// Formats the node's fields, followed by tables of its agent's drives, volumes and guests if it has any.
+/// Formats the node's fields, followed by tables of its agent's drives, volumes and guests. Empty tables are left out.
 fn details_text(details: &NodeDetails) -> String {
     let (node, live) = (&details.node, details.live.as_ref());
     let agent = match live.and_then(AgentState::incarnation) {

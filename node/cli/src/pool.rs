@@ -28,17 +28,17 @@ fn shards() -> clap::builder::RangedI64ValueParser<u8> {
     clap::value_parser!(u8).range(1..=i64::from(PARITY_SHARDS_MAX))
 }
 
-/// The drives of a pool.
+/// The options that choose a pool's drive classes and fast pool.
 #[derive(Debug, Args)]
 pub(crate) struct TierArgs {
-    /// Class of its drives. Repeat the option, or separate several with commas. Without it, a new pool takes all classes, but
-    /// once it is in use no drive that is slower than those that it has.
+    /// Class of the pool's drives. Repeat the option, or separate several classes with commas. Without this option, a new
+    /// pool takes all classes but zoned; once in use, it does not take a drive that is slower than all its drives.
     #[arg(long, value_delimiter = ',', value_parser = one_of(CLASSES))]
     class: Vec<DriveClass>,
-    /// A pool of faster drives that takes the small writes and the page maps of its volumes.
+    /// A pool of faster drives that takes the small writes and the page maps of this pool's volumes.
     #[arg(long, value_name = "POOL")]
     fast_pool: Option<String>,
-    /// Accept a fast pool that survives fewer failures than the volumes. A volume is lost with either pool.
+    /// Accept a fast pool that survives fewer failures than the volumes. Losing the data of either pool loses a volume.
     #[arg(long, requires = "fast_pool")]
     allow_weaker_fast_pool: bool,
 }
@@ -60,13 +60,14 @@ pub(crate) enum PoolCommand {
     Create {
         /// Pool name: up to 128 letters, digits, `-`, `_` and `.`.
         name: String,
-        /// Default erasure code of its volumes: K data shards (1 to 16) and M parity shards (1 to 4).
+        /// Default erasure code of the pool's volumes: K data shards (1 to 16) and M parity shards (1 to 4).
         #[arg(long, value_name = "K+M", default_value = "4+2", value_parser = parse_geometry)]
         ec: Geometry,
         /// Failure domain level: the shards of a stripe are spread over drives, nodes or racks.
         #[arg(long, default_value = "node", value_parser = one_of(DOMAINS))]
         domain: DomainLevel,
-        /// Most shards of a stripe in one node or rack, up to M. With 2, 4+2 fits three servers and survives one.
+        /// Limit on a stripe's shards in one node or rack, up to M. With 2, 4+2 fits three servers and survives the loss
+        /// of one.
         #[arg(long, value_name = "N", default_value = "1", value_parser = shards())]
         shards_per_domain: u8,
         #[command(flatten)]
@@ -80,7 +81,8 @@ pub(crate) enum PoolCommand {
         /// Pool name.
         pool: String,
     },
-    /// Change a pool's defaults for new volumes, its drives, its fast pool, its placement rule, its quota, its trash, or its de-duplication. Its volumes keep their settings.
+    /// Change a pool's defaults for new volumes, drive classes, fast pool, placement rule, quota, trash or
+    /// de-duplication. Existing volumes keep their settings.
     #[command(group(clap::ArgGroup::new("change").args(["ec", "trash", "compression", "domain", "shards_per_domain", "quota", "rebuild_room", "class", "fast_pool", "no_fast_pool", "dedup"]).required(true).multiple(true)))]
     Set {
         /// Pool name.
@@ -88,30 +90,33 @@ pub(crate) enum PoolCommand {
         /// Default erasure code of new volumes: K data shards (1 to 16) and M parity shards (1 to 4).
         #[arg(long, value_name = "K+M", value_parser = parse_geometry)]
         ec: Option<Geometry>,
-        /// For how long volumes that are deleted from now on can be brought back, such as 7d, or off.
+        /// How long volumes that are deleted from now on can be restored, such as 7d, or off.
         #[arg(long, value_name = "DURATION", value_parser = parse_period)]
         trash: Option<Duration>,
         /// Default compression of new volumes.
         #[arg(long, value_name = "CODEC", value_parser = one_of(CODECS))]
         compression: Option<Compression>,
-        /// Failure domain level. Stored data moves until it keeps the new rule.
+        /// Failure domain level. Stored data moves until it satisfies the new placement rule.
         #[arg(long, value_parser = one_of(DOMAINS))]
         domain: Option<DomainLevel>,
-        /// Most shards of a stripe in one node or rack. A volume never has more there than its M.
+        /// Limit on a stripe's shards in one node or rack. A volume never has more than its M shards there.
         #[arg(long, value_name = "N", value_parser = shards())]
         shards_per_domain: Option<u8>,
-        /// Most data that its volumes may store, after compression and without parity, or off. Overwrites go on above it.
+        /// Limit on the data that the pool's volumes store, after compression and without parity, or off. Overwrites
+        /// still succeed above the quota.
         #[arg(long, value_name = "SIZE", value_parser = parse_size_limit)]
         quota: Option<u64>,
-        /// The loss after which the data should still fit. Health warns when data has taken that room.
+        /// The loss after which the data should still fit. `weft health` warns when data has taken the room for that
+        /// rebuild.
         #[arg(long, value_name = "LOSS", value_parser = one_of(RebuildRoom::ALL))]
         rebuild_room: Option<RebuildRoom>,
         #[command(flatten)]
         tiers: TierArgs,
-        /// Remove its fast pool. The data there moves into this pool.
+        /// Remove the pool's fast pool. The data in the fast tier moves into this pool.
         #[arg(long, conflicts_with = "fast_pool")]
         no_fast_pool: bool,
-        /// Whether its volumes share equal blocks, existing data included. With off they copy them back, if the pool has room.
+        /// Whether the pool's volumes share equal blocks, existing data included. With off, shared blocks are copied back
+        /// into each volume, if the pool has room.
         #[arg(long, value_name = "SWITCH", value_parser = one_of([("on", true), ("off", false)]))]
         dedup: Option<bool>,
     },
@@ -224,7 +229,7 @@ impl Session {
                             room => format!(" rebuild-room {room}"),
                         };
                         let classes = match pool.drive_classes() {
-                            // The default: every class that can share a pool.
+                            // Omit the default, which is every class except `zoned`.
                             all if all.len() == CLASSES.len() - 1 => String::new(),
                             classes => format!(" class {}", format_classes(&classes)),
                         };

@@ -31,27 +31,27 @@ pub(super) const CODECS: [(&str, Compression); 3] = [
     ("off", Compression::Off),
 ];
 
-/// The limits under `weft volume set`.
+/// The options of `weft volume set` for I/O limits and weight.
 #[derive(Debug, Args)]
 pub(crate) struct QosArgs {
-    /// Most commands per second over all paths, at least 10, or off.
+    /// Limit on commands per second over all paths, at least 10, or off.
     #[arg(long, value_name = "COUNT", value_parser = parse_budget)]
     pub(crate) max_iops: Option<u64>,
-    /// Most bytes read and written per second, such as 200MiB/s, or off.
+    /// Limit on bytes read and written per second, such as 200MiB/s, or off.
     #[arg(long, value_name = "RATE", value_parser = parse_rate_limit)]
     pub(crate) max_bandwidth: Option<u64>,
-    /// For how long unused allowance is saved for a burst, from 10ms to 1h. At first 100ms.
+    /// How long unused allowance is saved for a burst, from 10ms to 1h. A new volume has 100ms.
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(crate) burst: Option<Duration>,
-    /// Share beside other busy volumes of the same owner, 1 to 10000. At first 100.
+    /// Share relative to other busy volumes of the same owner, 1 to 10000. A new volume has 100.
     #[arg(long, value_parser = clap::value_parser!(u32).range(*Qos::WEIGHT.start() as i64..=*Qos::WEIGHT.end() as i64))]
     pub(crate) weight: Option<u32>,
 }
 
-/// The labels that a volume is to get.
+/// The option that sets a volume's labels.
 #[derive(Debug, Args)]
 pub(crate) struct LabelArgs {
-    /// Give it a label. Repeat the option, or separate several with commas.
+    /// Set a label on the volume. Repeat the option, or separate several labels with commas.
     #[arg(long, value_name = "KEY=VALUE", value_delimiter = ',', value_parser = labels::parse_label)]
     pub(crate) label: Vec<(String, String)>,
 }
@@ -61,7 +61,7 @@ pub(crate) struct LabelArgs {
 pub(crate) enum VolumeCommand {
     /// List volumes.
     List {
-        /// Only those with these labels, such as app=db,tier!=test.
+        /// List only the volumes with these labels, such as app=db,tier!=test.
         #[arg(long, short = 'l')]
         selector: Option<Selector>,
     },
@@ -78,34 +78,35 @@ pub(crate) enum VolumeCommand {
         /// Erasure code, such as 4+2: K data shards (1 to 16) and M parity shards (1 to 4). Default: the pool's.
         #[arg(long, value_name = "K+M", value_parser = parse_volume_geometry)]
         ec: Option<Geometry>,
-        /// Allow --ec K+0 (RAID 0), for scratch data: the loss of any one of its drives destroys the volume.
+        /// Allow --ec K+0 (RAID 0), for scratch data: the loss of any one of the volume's drives destroys the volume.
         #[arg(long, requires = "ec")]
         no_redundancy: bool,
         /// Logical block size that hosts see.
         #[arg(long, value_name = "BYTES", default_value_t = 4096)]
         #[arg(value_parser = one_of([("512", 512_u32), ("4096", 4096)]))]
         block_bytes: u32,
-        /// Encrypt its data on the drives, with a key of its own. Every node needs the cluster key.
+        /// Encrypt the volume's data on the drives, with a key for this volume alone. Every node needs the cluster key.
         #[arg(long)]
         encrypt: bool,
-        /// Compress its data. Default: the pool's.
+        /// Compress the volume's data with this codec. Default: the pool's codec.
         #[arg(long, value_name = "CODEC", value_parser = one_of(CODECS))]
         compression: Option<Compression>,
         #[command(flatten)]
         labels: LabelArgs,
         #[command(flatten)]
         filters: crate::filter::FilterArgs,
-        /// Succeed if the volume exists with this size, pool, block size, encryption and filters, and with the erasure code, compression and labels if they are given.
+        /// Succeed if the volume exists with this size, pool, block size, encryption and filters, and with the erasure
+        /// code, compression and labels if they are given.
         #[arg(long)]
         if_not_exists: bool,
     },
     /// Create a volume that starts with the contents of a snapshot. Nothing is copied.
     Clone(CloneArgs),
-    /// Make a clone independent of its snapshot, by copying what it still reads from there.
+    /// Make a clone independent of its snapshot, by copying the blocks that the clone still reads from the snapshot.
     Flatten {
         /// Volume name.
         name: String,
-        /// Stop flattening. The clone keeps its snapshot, and what it has copied.
+        /// Stop flattening. The clone keeps its snapshot, and the blocks that were already copied.
         #[arg(long, conflicts_with = "wait")]
         cancel: bool,
         #[command(flatten)]
@@ -123,15 +124,15 @@ pub(crate) enum VolumeCommand {
     /// Attach a volume to an NVMe-oF host and print the `nvme connect` commands, or to a virtual machine and
     /// print the QEMU options.
     Attach(AttachArgs),
-    /// Detach a volume from a host or a virtual machine, and close its connections.
+    /// Detach a volume from a host or a virtual machine, and close that user's connections.
     Detach(AttachmentArgs),
     /// Attach a volume to this machine, connect it, and mount its file system. Needs root.
     Mount(MountArgs),
     /// Undo `weft volume mount`.
     #[command(visible_alias = "umount")]
     Unmount(UnmountArgs),
-    /// Transfer ownership of a volume to another node, and pin it there until `weft volume set --unpin`. No data is
-    /// copied.
+    /// Transfer ownership of a volume to another node, and pin the volume there until `weft volume set --unpin`. No data
+    /// is copied.
     Move {
         /// Volume name.
         name: String,
@@ -139,7 +140,8 @@ pub(crate) enum VolumeCommand {
         #[arg(long, value_name = "NODE")]
         to: String,
     },
-    /// Change a volume's pool, erasure code, compression, limits, weight or labels, or unpin it. Hosts keep using it.
+    /// Change a volume's pool, erasure code, compression, limits, weight or labels, or unpin it. Hosts keep using the
+    /// volume.
     Set(VolumeSetArgs),
     /// Grow a volume.
     Resize {
@@ -149,17 +151,18 @@ pub(crate) enum VolumeCommand {
         #[arg(long, value_parser = parse_size)]
         size: u64,
     },
-    /// Rename a volume. Its NQN stays, and hosts and virtual machines keep using it.
+    /// Rename a volume. The NQN does not change, and hosts and virtual machines keep using the volume.
     Rename {
         /// Volume name.
         name: String,
         /// New name: up to 128 letters, digits, `-`, `_` and `.`.
         new_name: String,
     },
-    /// Open a volume that has lost more drives than it has parity shards. Its lost blocks are listed, and read as errors
-    /// until they are written.
+    /// Open a volume that has lost more drives than it has parity shards. The lost blocks are listed, and reading them
+    /// fails until they are written again.
     Salvage(SalvageArgs),
-    /// Delete a volume and its data. It goes to the trash if its pool has one, or as long as it has clones.
+    /// Delete a volume and its data. The volume goes to the trash if its pool has a trash, or as long as the volume has
+    /// clones or is being exported or backed up.
     Delete {
         /// Volume name.
         name: String,
@@ -180,10 +183,11 @@ pub(crate) struct VolumeSetArgs {
     /// New erasure code: K data shards (1 to 16) and M parity shards (1 to 4). The data is re-encoded in the background.
     #[arg(long, value_name = "K+M", value_parser = parse_volume_geometry)]
     pub(crate) ec: Option<Geometry>,
-    /// Allow --ec K+0 (RAID 0), for scratch data: the loss of any one of its drives destroys the volume.
+    /// Allow --ec K+0 (RAID 0), for scratch data: the loss of any one of the volume's drives destroys the volume.
     #[arg(long, requires = "ec")]
     pub(crate) no_redundancy: bool,
-    /// Move the volume and its snapshots to this pool, in the background. Without --ec it gets the pool's erasure code.
+    /// Move the volume and its snapshots to this pool, in the background. Without --ec, the volume gets the pool's
+    /// erasure code.
     #[arg(long)]
     pub(crate) pool: Option<String>,
     /// Cancel a move to another pool: the volume returns to its former pool and erasure code.
@@ -192,14 +196,14 @@ pub(crate) struct VolumeSetArgs {
     /// Let the cluster choose the volume's owner again after `weft volume move`.
     #[arg(long)]
     pub(crate) unpin: bool,
-    /// Compression of later writes. Data that is stored stays as it is.
+    /// Compression of later writes. Data that is already stored does not change.
     #[arg(long, value_name = "CODEC", value_parser = one_of(CODECS))]
     pub(crate) compression: Option<Compression>,
     #[command(flatten)]
     pub(crate) qos: QosArgs,
     #[command(flatten)]
     pub(crate) labels: LabelArgs,
-    /// Remove a label. Repeat the option, or separate several with commas.
+    /// Remove a label. Repeat the option, or separate several keys with commas.
     #[arg(long, value_name = "KEY", value_delimiter = ',')]
     pub(crate) unlabel: Vec<String>,
     #[command(flatten)]
@@ -322,7 +326,7 @@ impl Session {
         let client = &self.client;
         let name = &args.name;
         let change = volume_change(&args);
-        // Asked first, since the change itself reopens the volume.
+        // Read the health before the change, because the change itself reopens the volume.
         let is_unavailable = (change.geometry.is_some() || change.pool.is_some())
             && client
                 .volume(name)
@@ -391,7 +395,7 @@ fn volume_change(args: &VolumeSetArgs) -> VolumeChange {
     change
 }
 
-/// Returns the result of `weft volume set`, which has only the settings that were given.
+/// Returns the JSON result of `weft volume set`, which has only the settings that were given.
 fn change_json(change: &VolumeChange, changed: &ChangedVolume) -> Value {
     let mut result = json!({ "volume": changed.volume });
     if let Some(ec) = change.geometry {
@@ -508,7 +512,7 @@ fn list_row(details: &VolumeDetails) -> Vec<String> {
     ]
 }
 
-/// Formats the data that hosts have stored. Owners of older releases report only an upper bound.
+/// Formats the data that hosts have stored. Falls back to an upper bound if the owner's release reports nothing else.
 fn data_text(details: &VolumeDetails) -> String {
     let bound = details
         .live_bytes
@@ -550,7 +554,7 @@ fn owner_text(details: &VolumeDetails) -> String {
     }
 }
 
-/// Returns one line for each connected host, and one for the nodes that did not report theirs.
+/// Returns one line for each connected host, and one line for the nodes that did not report their connections.
 fn connections_text(info: &VolumeInfo) -> Vec<String> {
     let hosts = info.connected_hosts.iter();
     let mut lines: Vec<String> = hosts
