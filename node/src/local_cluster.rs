@@ -1,5 +1,5 @@
-//! Agents on one machine: real processes, each with its own loopback address, data folder and drive files. What the
-//! demo, the cluster tests and the guest tests stand on.
+//! Runs a cluster on one machine. Each agent is a real process with its own loopback address, data directory and drive
+//! files. The demo, the cluster tests and the guest tests use this module.
 
 mod adapter;
 
@@ -27,86 +27,86 @@ use crate::config::fabric::HandOver;
 use crate::config::{ApiConfig, Config, DriveConfig, EncryptionConfig, EngineConfig, FabricConfig};
 pub use adapter::Adapter;
 
-/// Where an agent listens: control, NVMe/TCP, discovery, metrics.
+/// The ports of an agent: control, NVMe/TCP, discovery and metrics.
 const PORTS: [u16; 4] = [7420, 4420, 8009, 9420];
 
-/// A `--wait` that never ends must fail its test, with the logs.
+/// The time after which a command is killed, so that a `--wait` that never ends fails its test and shows the logs.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Clusters that this process has made.
+/// Counts this process's attempts to choose a subnet, so that its clusters try different subnets.
 static CLUSTERS: AtomicU32 = AtomicU32::new(0);
 
 /// One agent, running or not.
 #[derive(Debug)]
 pub struct Agent {
-    /// As its file says.
+    /// The contents of the agent's configuration file.
     pub config: Config,
     config_path: PathBuf,
     log_path: PathBuf,
     child: Option<Child>,
 }
 
-/// The agents of one cluster and the folder they live in.
+/// The agents of one cluster, and the directory that holds their files.
 #[derive(Debug)]
 pub struct Agents {
     folder: PathBuf,
     subnet: [u8; 3],
     options: Options,
-    /// By index, in the order they were added.
+    /// The agents, in the order in which they were added.
     pub list: Vec<Agent>,
     released: bool,
     is_secure: bool,
     drive_directories: Vec<PathBuf>,
     encryption: EncryptionConfig,
     api: Option<ApiConfig>,
-    /// The numbers of data threads that new agents get in turn.
+    /// The numbers of data threads that new agents get, round-robin.
     thread_counts: Vec<usize>,
     hand_overs: Vec<HandOver>,
-    /// The media of the first drives of new nodes. The others are TLC.
+    /// The media of the first drives of new nodes. The other drives are TLC.
     media: Vec<Media>,
-    /// Variables for all processes that are started.
+    /// Environment variables for all processes that are started.
     environment: BTreeMap<String, OsString>,
 }
 
-/// What the agents are made of.
+/// The settings with which agents are created.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The `weft` program.
+    /// The `weft` binary.
     pub program: PathBuf,
-    /// Whether the agents can outlive this process, see [`Agents::release`].
+    /// Whether the agents can outlive this process; see [`Agents::release`].
     pub keep: bool,
-    /// Drive files of each node.
+    /// The number of drive files of each node.
     pub drives: u32,
-    /// Bytes of each drive file (sparse).
+    /// The size of each drive file. The files are sparse.
     pub drive_bytes: u64,
-    /// As in the configuration.
+    /// The `engine` table of each agent's configuration.
     pub engine: EngineConfig,
-    /// As in the configuration.
+    /// The `fabric` table of each agent's configuration.
     pub fabric: FabricConfig,
-    /// The address of the first node instead of one from the chosen subnet: a guest's way to this machine ends
-    /// at 127.0.0.1. Its ports are free ones then.
+    /// An address for the first node, instead of an address in the chosen subnet, because a guest reaches this machine
+    /// only at 127.0.0.1. The first node then uses any free ports.
     pub first_address: Option<Ipv4Addr>,
-    /// Network namespaces that exist, and the address of this machine's nodes in them, by index: each of these nodes
-    /// lives in one instead of at a loopback address.
+    /// Existing network namespaces, by node index, each with the node's address in the namespace. Such a node runs in its
+    /// namespace instead of at a loopback address.
     pub namespaces: Vec<(String, Ipv4Addr)>,
 }
 
 impl Agents {
-    /// Chooses a loopback subnet nobody listens on.
+    /// Creates a cluster without agents, in a loopback subnet in which no agent listens.
     ///
     /// # Errors
-    /// All candidates are taken.
+    /// All candidate subnets are in use.
     pub fn new(folder: &Path, options: Options) -> anyhow::Result<Self> {
         for attempt in 0..64_u32 {
-            // Clusters of one process must not meet either: their agents have not bound yet when the next one looks.
+            // Clusters of one process need different candidates: the agents of one may not listen yet when the next probes.
             let cluster = CLUSTERS.fetch_add(1, Ordering::Relaxed);
             let mix = std::process::id()
                 .wrapping_mul(2_654_435_761)
                 .wrapping_add((cluster * 64 + attempt) * 7919);
             let subnet = [127, 64 + (mix % 128) as u8, ((mix >> 8) % 250) as u8];
             let probe = Ipv4Addr::new(subnet[0], subnet[1], subnet[2], 1);
-            // Asked by connecting: a listener of ours might still be held by a command that another thread starts, when
-            // the agent comes to listen.
+            // Probe by connecting, not by binding. A command that another thread is starting could inherit the probe's
+            // listener, and still hold the port when the agent binds it.
             let free = PORTS
                 .iter()
                 .all(|port| TcpStream::connect((probe, *port)).is_err());
@@ -117,7 +117,7 @@ impl Agents {
         bail!("no free loopback subnet found for the agents")
     }
 
-    /// Uses the given loopback subnet: for a cluster whose stored state names its addresses.
+    /// Uses the given loopback subnet, for a cluster whose stored state contains its addresses.
     #[must_use]
     pub fn in_subnet(folder: &Path, options: Options, subnet: [u8; 3]) -> Self {
         Self {
@@ -147,12 +147,12 @@ impl Agents {
         self.environment.insert(name.to_owned(), value.into());
     }
 
-    /// Gives the agents that are added from now on these numbers of data threads in turn.
+    /// Sets the numbers of data threads that the agents added from now on get, round-robin.
     pub fn set_data_threads(&mut self, counts: &[usize]) {
         self.thread_counts = counts.to_vec();
     }
 
-    /// Has the agents that are added from now on hand work to their other threads like this, in turn.
+    /// Sets the values of `fabric.hand_over` that the agents added from now on get, round-robin.
     pub fn set_hand_overs(&mut self, hand_overs: &[HandOver]) {
         self.hand_overs = hand_overs.to_vec();
     }
@@ -169,11 +169,11 @@ impl Agents {
         }
     }
 
-    /// Starts the agent of one more node, and returns its index. Drive files and a data directory that exist are used
-    /// as they are; missing ones are created.
+    /// Starts the agent of one more node, and returns its index. Existing drive files and an existing data directory are
+    /// used unchanged; missing files are created.
     ///
     /// # Errors
-    /// The files cannot be made or the process cannot be started.
+    /// The files cannot be created, or the process cannot be started.
     pub fn add(&mut self) -> anyhow::Result<usize> {
         let index = self.list.len();
         let name = format!("n{}", index + 1);
@@ -248,7 +248,7 @@ impl Agents {
     /// Starts the agent of one node.
     ///
     /// # Errors
-    /// It runs already, or the process cannot be started.
+    /// The agent is already running, or the process cannot be started.
     pub fn start(&mut self, index: usize) -> anyhow::Result<()> {
         let keep = self.options.keep;
         let program = self.options.program.clone();
@@ -261,7 +261,7 @@ impl Agents {
             .open(&agent.log_path)
             .with_context(|| format!("open {}", agent.log_path.display()))?;
         let mut command = match namespace {
-            // It becomes the agent: the process is the one that is signalled.
+            // `ip netns exec` replaces itself with the agent, so signals to the child reach the agent.
             Some((name, _)) => {
                 let mut inside = Command::new("ip");
                 inside.args(["netns", "exec", &name]).arg(program);
@@ -274,7 +274,7 @@ impl Agents {
         if keep {
             command.stdin(Stdio::null());
         } else {
-            // The agents end with the demo, even if it is killed: they watch their standard input.
+            // The agents exit when their standard input closes, so they end with this process even if it is killed.
             command.arg("--exit-with-stdin").stdin(Stdio::piped());
         }
         agent.child = Some(
@@ -285,10 +285,10 @@ impl Agents {
         Ok(())
     }
 
-    /// SIGKILL, and waits until the process is gone.
+    /// Sends SIGKILL to an agent, and waits until the process has exited.
     ///
     /// # Errors
-    /// It does not run.
+    /// The agent is not running.
     pub fn kill(&mut self, index: usize) -> anyhow::Result<()> {
         let agent = &mut self.list[index];
         let mut child = agent
@@ -304,7 +304,7 @@ impl Agents {
         Ok(())
     }
 
-    /// Loses a node for good: kills its agent, and deletes its data directory and its configured drives. The log stays.
+    /// Destroys a node permanently: kills its agent, and deletes its data directory and configured drives. Keeps the log.
     ///
     /// # Errors
     /// The agent does not run, or a file cannot be deleted.
@@ -336,7 +336,7 @@ impl Agents {
     /// Sends SIGTERM to these agents at once, and waits until they have exited.
     ///
     /// # Errors
-    /// One does not run, does not exit, or exits with an error.
+    /// An agent is not running, does not exit, or exits with an error.
     pub fn terminate(&mut self, indices: &[usize]) -> anyhow::Result<()> {
         for index in indices {
             self.signal(*index, rustix::process::Signal::TERM)?;
@@ -355,7 +355,7 @@ impl Agents {
     /// Waits until an agent exits by itself.
     ///
     /// # Errors
-    /// It was not started, or keeps running.
+    /// The agent was not started, or keeps running.
     pub fn wait_for_exit(&mut self, index: usize) -> anyhow::Result<ExitStatus> {
         self.wait_until("the agent exits", |agents| {
             agents.list[index].has_ended() || !agents.list[index].runs()
@@ -402,12 +402,12 @@ impl Agents {
         self.options.fabric.transport = transport;
     }
 
-    /// The `XDG_CONFIG_HOME` of commands, under which the administrator's credential is stored.
+    /// The `XDG_CONFIG_HOME` of commands. The administrator's credential is stored under this directory.
     pub fn config_home(&self) -> PathBuf {
         self.folder.join("config")
     }
 
-    /// The administrator's identity, for clients in this process. It is empty while the cluster is open.
+    /// The administrator's identity, for clients in this process. The identity is empty while the cluster is open.
     pub fn identity(&self) -> Identity {
         let store = CredentialStore::in_directory(&self.config_home().join("weft/credentials"));
         store.identity()
@@ -433,10 +433,10 @@ impl Agents {
         leader.with_context(|| format!("no leader in {status}"))
     }
 
-    /// Runs `weft --cluster <all agents> ARGUMENTS` and waits for it. After ten minutes it is killed.
+    /// Runs `weft --cluster <all agents> ARGUMENTS` and waits for it. The command is killed after ten minutes.
     ///
     /// # Errors
-    /// The program cannot be started.
+    /// The binary cannot be started.
     pub fn weft(&self, arguments: &[&str]) -> anyhow::Result<Output> {
         let mut command = self.command(arguments);
         let child = command
@@ -456,7 +456,7 @@ impl Agents {
         output
     }
 
-    /// `weft --cluster <all agents> ARGUMENTS`, for whoever does not want to wait for it.
+    /// Builds `weft --cluster <all agents> ARGUMENTS` without running it, for a caller that does not want to wait.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.options.program);
         command
@@ -473,7 +473,7 @@ impl Agents {
     /// As [`Agents::weft`], for a command that has to succeed. Returns its standard output.
     ///
     /// # Errors
-    /// It failed; says what it printed.
+    /// The command failed. The error contains the command's standard error.
     pub fn weft_ok(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let output = self.weft(arguments)?;
         ensure!(
@@ -489,16 +489,17 @@ impl Agents {
     /// As [`Agents::weft_ok`] with `--json`.
     ///
     /// # Errors
-    /// As [`Agents::weft_ok`], or what it printed is not JSON.
+    /// As [`Agents::weft_ok`], or the output is not JSON.
     pub fn weft_json(&self, arguments: &[&str]) -> anyhow::Result<serde_json::Value> {
         let text = self.weft_ok(&[&["--json"], arguments].concat())?;
         serde_json::from_str(&text).with_context(|| format!("weft {}: {text}", arguments.join(" ")))
     }
 
-    /// `weft init` on the first agent and `weft join` on the others, then waits until all drives are online.
+    /// Runs `weft init` on the first agent and `weft join` on the other agents. Then waits until all drives are online,
+    /// the voters are in place, and the agents are registered on the drives.
     ///
     /// # Errors
-    /// What a command printed, that it takes too long, or that an agent ended by itself.
+    /// A step times out, or an agent exits by itself. If `weft init` failed, the error contains its message.
     pub fn form(&self, voters: u32) -> anyhow::Result<()> {
         let addresses = self.control_addresses();
         let first = addresses.first().context("no agents")?;
@@ -529,7 +530,7 @@ impl Agents {
                 .weft_json(&["status"])
                 .is_ok_and(|status| status["voters"].as_array().map_or(0, Vec::len) >= wanted)
         })?;
-        // Bands are granted on drives where the owner is on record only: before that they would be narrower.
+        // A band is granted only on drives where the owner's registration is committed. Earlier bands would be narrower.
         let is_mesh = self.list.len() as u64 <= Constants::INITIAL.mesh_nodes_max;
         let nodes = if is_mesh { self.list.len() } else { 1 };
         self.wait_while_all_run("every agent is registered on every drive", |agents| {
@@ -545,7 +546,7 @@ impl Agents {
         })
     }
 
-    /// Leaves the agents running from now on. They were started to be kept.
+    /// Lets the agents keep running after this value is dropped. Has no effect unless `Options::keep` is set.
     pub fn release(&mut self) {
         self.released = self.options.keep;
     }
@@ -553,7 +554,7 @@ impl Agents {
     /// Waits until `count` drives are online.
     ///
     /// # Errors
-    /// It takes too long, or an agent ends by itself.
+    /// The wait times out, or an agent exits by itself.
     pub fn wait_for_drives(&self, count: usize) -> anyhow::Result<()> {
         self.wait_while_all_run("all drives are online", |agents| {
             agents
@@ -562,10 +563,10 @@ impl Agents {
         })
     }
 
-    /// Waits until somebody serves `volume`.
+    /// Waits until an owner serves `volume`.
     ///
     /// # Errors
-    /// It takes too long.
+    /// The wait times out.
     pub fn wait_until_served(&self, volume: &str) -> anyhow::Result<()> {
         self.wait_until("the volume is served", |agents| {
             agents
@@ -574,10 +575,10 @@ impl Agents {
         })
     }
 
-    /// The place in the list of the agent that owns `volume`.
+    /// The index of the agent that owns `volume`.
     ///
     /// # Errors
-    /// Nobody does, or the cluster does not say.
+    /// The volume has no owner, or `weft volume show` fails.
     pub fn owner(&self, volume: &str) -> anyhow::Result<usize> {
         let shown = self.weft_ok(&["volume", "show", volume])?;
         let mut words = shown.split_whitespace().skip_while(|word| *word != "owner");
@@ -585,8 +586,7 @@ impl Agents {
         self.index_of(name).with_context(|| format!("no agent {name}"))
     }
 
-    /// What the threads of the agents do, as far as the kernel tells: for whoever has to find out why one does not
-    /// answer.
+    /// Describes the kernel's view of every agent's threads, to help find out why an agent does not respond.
     fn threads(&self) -> String {
         let of_agent = |agent: &Agent| {
             let threads = agent.threads().into_iter().map(|thread| {
@@ -609,10 +609,10 @@ impl Agents {
         self.list.iter().map(of_agent).collect::<Vec<_>>().join("; ")
     }
 
-    /// Waits until a condition holds, for as long as a slow machine may need.
+    /// Waits until a condition holds. The timeout of two minutes allows for a slow machine.
     ///
     /// # Errors
-    /// It does not come to hold.
+    /// The condition does not hold within the timeout.
     pub fn wait_until(&self, what: &str, condition: impl Fn(&Self) -> bool) -> anyhow::Result<()> {
         let deadline = Instant::now() + Duration::from_secs(120);
         while !condition(self) {
@@ -626,7 +626,7 @@ impl Agents {
         Ok(())
     }
 
-    /// As [`Agents::wait_until`], and in vain as soon as an agent ends by itself.
+    /// As [`Agents::wait_until`], but fails as soon as an agent exits by itself.
     fn wait_while_all_run(&self, what: &str, condition: impl Fn(&Self) -> bool) -> anyhow::Result<()> {
         let one_ended = |agents: &Self| agents.list.iter().any(Agent::has_ended);
         self.wait_until(what, |agents| one_ended(agents) || condition(agents))?;
@@ -634,20 +634,20 @@ impl Agents {
         Ok(())
     }
 
-    /// Stops an agent's process where it stands, until [`Agents::resume`]. Nothing of it happens any more after this.
+    /// Suspends an agent with SIGSTOP until [`Agents::resume`]. Returns only when all the agent's threads have stopped.
     ///
     /// # Errors
     /// The agent does not run.
     pub fn pause(&self, index: usize) -> anyhow::Result<()> {
         self.signal(index, rustix::process::Signal::STOP)?;
-        // The signal is only sent: a thread that runs on another processor goes on for a moment.
+        // The signal is asynchronous: a thread on another processor keeps running for a moment.
         self.wait_until("the agent stands still", |agents| {
             let threads = agents.list[index].threads();
             threads.iter().all(|thread| matches!(thread.state, 'T' | 'Z'))
         })
     }
 
-    /// Lets it go on.
+    /// Resumes a paused agent with SIGCONT.
     ///
     /// # Errors
     /// The agent does not run.
@@ -666,11 +666,11 @@ impl Agents {
             .with_context(|| format!("signal agent {}", agent.config.name))
     }
 
-    /// The sum of a metric's series at one agent whose labels have `label` in them; `None` if the agent does not
-    /// answer.
+    /// Sums the series of the metric `name` at one agent, counting only series whose labels contain `label`. Returns
+    /// `None` if the agent does not reply.
     pub fn metric(&self, index: usize, name: &str, label: &str) -> Option<f64> {
         let mut stream = TcpStream::connect(self.list[index].config.metrics_listen).ok()?;
-        // An agent that is stopped accepts and says nothing.
+        // A paused agent's port accepts the connection, but no reply comes.
         stream.set_read_timeout(Some(Duration::from_secs(10))).ok()?;
         stream
             .write_all(b"GET /metrics HTTP/1.0\r\nConnection: close\r\n\r\n")
@@ -686,12 +686,12 @@ impl Agents {
         Some(values.sum())
     }
 
-    /// The process of an agent that runs.
+    /// The process ID of a running agent.
     pub fn process_id(&self, index: usize) -> Option<u32> {
         self.list[index].child.as_ref().map(Child::id)
     }
 
-    /// Names an agent that ended by itself, with the last lines of its log.
+    /// Returns a message that names an agent that exited by itself, with the last lines of its log.
     pub fn first_dead(&mut self) -> Option<String> {
         self.list.iter_mut().find_map(|agent| {
             let status = agent.child.as_mut()?.try_wait().ok()??;
@@ -703,7 +703,7 @@ impl Agents {
         })
     }
 
-    /// What went wrong, after an agent that ended by itself, if there is one: it may be the reason.
+    /// If an agent has exited by itself, adds that fact to `error` as context, because the exit may be the cause.
     pub fn explain(&mut self, error: anyhow::Error) -> anyhow::Error {
         match self.first_dead() {
             Some(sentence) => error.context(sentence),
@@ -711,7 +711,7 @@ impl Agents {
         }
     }
 
-    /// Position of a node by name.
+    /// The index of the node called `name`.
     pub fn index_of(&self, name: &str) -> Option<usize> {
         self.list.iter().position(|agent| agent.config.name == name)
     }
@@ -728,14 +728,14 @@ impl Agents {
 /// A thread of an agent, as the kernel shows it.
 struct Thread {
     name: String,
-    /// One letter: `man 5 proc_pid_stat`.
+    /// The thread's state, as the letter that `man 5 proc_pid_stat` defines.
     state: char,
-    /// The kernel's function.
+    /// The kernel function in which the thread waits.
     waits_in: String,
 }
 
 impl Agent {
-    /// None if it does not run.
+    /// Returns the agent's threads. The list is empty if the agent is not running.
     fn threads(&self) -> Vec<Thread> {
         let Some(child) = &self.child else {
             return Vec::new();
@@ -743,7 +743,7 @@ impl Agent {
         let tasks = fs::read_dir(format!("/proc/{}/task", child.id()));
         let thread = |task: fs::DirEntry| {
             let read = |file: &str| fs::read_to_string(task.path().join(file)).unwrap_or_default();
-            // The state stands after the name, which may hold anything.
+            // The state follows the thread's name, which may contain any character.
             let state = read("stat")
                 .rsplit_once(") ")
                 .and_then(|(_, rest)| rest.chars().next());
@@ -756,23 +756,23 @@ impl Agent {
         tasks.into_iter().flatten().flatten().map(thread).collect()
     }
 
-    /// Whether the process has been started and not been killed.
+    /// Whether the process has been started, and has been neither killed nor waited for.
     pub fn runs(&self) -> bool {
         self.child.is_some()
     }
 
-    /// Whether it was started and has ended by itself.
+    /// Whether the agent was started and has exited by itself.
     fn has_ended(&self) -> bool {
         self.threads().iter().any(|thread| thread.state == 'Z')
     }
 
-    /// Where the agent's log is.
+    /// The path of the agent's log file.
     pub fn log_path(&self) -> &Path {
         &self.log_path
     }
 
     fn log_tail(&self, lines: usize) -> String {
-        // A test may have put something endless in its place.
+        // A test may have replaced the log with a device, whose reads never end.
         if !fs::metadata(&self.log_path).is_ok_and(|log| log.is_file()) {
             return String::new();
         }
@@ -782,9 +782,9 @@ impl Agent {
     }
 }
 
-/// Four free ports of an address.
+/// Returns four free ports at `address`.
 fn free_ports(address: Ipv4Addr) -> anyhow::Result<[SocketAddr; 4]> {
-    // All four are held until all are known, so that they differ.
+    // All four ports stay bound until all are known, so that they differ.
     let listeners = [0; 4].map(|port| TcpListener::bind((address, port)));
     let mut addresses = [SocketAddr::from((address, 0)); 4];
     for (listener, found) in listeners.into_iter().zip(&mut addresses) {
@@ -798,7 +798,7 @@ fn free_ports(address: Ipv4Addr) -> anyhow::Result<[SocketAddr; 4]> {
 impl Drop for Agents {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            // The logs go with their folder, and what failed may not fail again.
+            // Print the logs now: they are deleted with their directory, and the failure may not be reproducible.
             let logs = self.list.iter().map(|agent| agent.log_tail(40));
             eprintln!("{}\n\n{}", self.threads(), logs.collect::<Vec<_>>().join("\n\n"));
         }

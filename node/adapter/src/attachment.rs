@@ -1,4 +1,4 @@
-//! One guest's socket, and the paths to its volume.
+//! An attachment: the socket that serves one guest, and the NVMe-oF paths to the guest's volume.
 
 use std::cell::RefCell;
 use std::os::unix::net::UnixListener;
@@ -35,20 +35,22 @@ use super::record::{Protocol, Record};
 /// Keep-alive timeout of the paths.
 const KATO: Duration = Duration::from_secs(2);
 
-/// A path that answers Keep Alives is given up only after this. Its volume may be throttled, or wait for drives.
+/// The command timeout on a path whose Keep Alives complete. It is long because the volume may be throttled, or wait for
+/// drives.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Guests wait for ever.
+/// How long commands are retried: in effect for ever, so that guests wait instead of getting errors.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20 * 365 * 86_400);
 
-/// How often paths that are down are replaced, and after how many such rounds new nodes are looked for anyway.
+/// The interval at which paths that are down are replaced, and the number of such rounds after which discovery runs even
+/// if all paths are up.
 const PATH_ROUND: Duration = Duration::from_secs(10);
 const ROUNDS_PER_DISCOVERY: usize = 30;
 
-/// A monitor that is found waiting twice at this interval is logged.
+/// The interval for checking whether QEMU waits for commands in flight. A wait seen twice in a row is logged.
 const MONITOR_CHECK: Duration = Duration::from_secs(5);
 
-/// Between two attempts to bind a socket whose directory does not exist yet.
+/// The pause between attempts to bind a socket whose directory does not exist yet.
 const LISTEN_RETRY: Duration = Duration::from_secs(1);
 
 enum Server {
@@ -56,7 +58,7 @@ enum Server {
     VhostUser(Box<vhost_user::Server>),
 }
 
-/// A connected guest, for the next adapter.
+/// The state of a connected guest, for the adapter process that takes over.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 enum GuestImage {
@@ -64,7 +66,7 @@ enum GuestImage {
     VhostUser(Box<vhost_user::Image>),
 }
 
-/// An attachment's descriptors and guest, for the next adapter.
+/// An attachment's listening socket and guest state, for the adapter process that takes over.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Image {
     listener: Option<usize>,
@@ -73,7 +75,7 @@ pub(super) struct Image {
 
 pub(super) struct Attachment {
     record: RefCell<Record>,
-    /// The secrets of the record, for the paths.
+    /// The record's secrets, shared by the paths.
     credentials: Arc<Credentials>,
     multipath: Multipath,
     server: Server,
@@ -83,7 +85,7 @@ pub(super) struct Attachment {
     task: RefCell<Option<JoinHandle<()>>>,
 }
 
-/// Binds a guest's socket, on a thread that may wait for its file system.
+/// Binds a guest's socket. Uses a blocking thread, because the socket's file system may be slow.
 pub(super) async fn listen(
     record: Record,
     sockets: &GuestsConfig,
@@ -97,7 +99,7 @@ pub(super) async fn listen(
 }
 
 impl Attachment {
-    /// Returns one that has no paths yet, and does not serve.
+    /// Returns an attachment that has no paths yet, and does not serve its socket.
     pub(super) fn new(record: Record, record_changed: &Arc<Notify>) -> anyhow::Result<Rc<Self>> {
         let Some(&first) = record.addresses.first() else {
             bail!("no node presents volume {}", record.volume)
@@ -142,8 +144,8 @@ impl Attachment {
         }))
     }
 
-    /// Serves an attachment of an adapter that has ended, perhaps with writes on their way. Nothing is sent until those can
-    /// no longer take effect: a target takes commands for three quarters of a KATO, and may forward them.
+    /// Serves an attachment whose previous adapter has exited, possibly with writes in flight. Sends nothing until those
+    /// writes can no longer take effect: a target accepts commands for three quarters of a KATO, and may forward them.
     pub(super) fn restart(
         record: Record,
         sockets: &GuestsConfig,
@@ -169,7 +171,7 @@ impl Attachment {
         Ok(())
     }
 
-    /// Takes the addresses of a repeated attach, whose secrets have been set.
+    /// Applies the addresses of a repeated attach request. The caller has already set the request's secrets.
     pub(super) fn update(&self, new: Record) -> anyhow::Result<()> {
         let old = self.record();
         ensure!(
@@ -195,7 +197,7 @@ impl Attachment {
             size_bytes: old.size_bytes,
             ..new
         });
-        // One that waits after a restart chooses them then.
+        // An attachment without paths is waiting after a restart, and chooses its paths when that wait ends.
         if !self.multipath.paths().is_empty() {
             self.choose_paths(0);
         }
@@ -209,7 +211,7 @@ impl Attachment {
             .set_addresses(&paths::choose(&record, &self.multipath.paths(), round));
     }
 
-    /// Opens its paths, and waits for the first.
+    /// Opens the paths, and waits up to `limit` for the first path to connect.
     pub(super) async fn connect(&self, limit: Duration) -> anyhow::Result<()> {
         self.choose_paths(0);
         if tokio::time::timeout(limit, self.multipath.connected())
@@ -231,13 +233,13 @@ impl Attachment {
         Ok(())
     }
 
-    /// Serves a socket that is bound.
+    /// Serves a socket that is already bound.
     pub(super) fn start(self: &Rc<Self>, listener: UnixListener, file: Option<SocketFile>) {
         self.listener.replace(Some(listener));
         self.spawn(Duration::ZERO, std::future::ready(file));
     }
 
-    /// Serves its socket as soon as it can be bound. After a reboot its directory may be created later.
+    /// Serves the socket as soon as it can be bound. After a reboot the socket's directory may not exist yet.
     pub(super) fn start_listening(self: &Rc<Self>, sockets: &GuestsConfig, quiet: Duration) {
         let (this, sockets) = (Rc::clone(self), sockets.clone());
         self.spawn(quiet, async move {
@@ -259,7 +261,8 @@ impl Attachment {
         });
     }
 
-    /// Runs until [`Self::stop`]. Paths are opened after `quiet`; `bound` sets the listener.
+    /// Spawns the task that serves until [`Self::stop`]. Paths are opened after the delay `quiet`; `bound` sets the
+    /// listener.
     fn spawn(self: &Rc<Self>, quiet: Duration, bound: impl Future<Output = Option<SocketFile>> + 'static) {
         let this = Rc::clone(self);
         let serve = async move {
@@ -298,24 +301,24 @@ impl Attachment {
             .replace(Some(supervisor::spawn_local("attachment", serve)));
     }
 
-    /// Whether its task has ended without [`Self::stop`].
+    /// Whether the attachment's task has ended without [`Self::stop`].
     pub(super) fn has_failed(&self) -> bool {
         self.task.borrow().as_ref().is_some_and(|task| task.is_finished())
     }
 
-    /// Closes the paths of an attachment that has failed, and returns a new one for its socket. Its guest is disconnected
-    /// when this one is dropped.
+    /// Closes the paths of a failed attachment, and returns a new attachment for the same socket. The guest is
+    /// disconnected when the failed attachment is dropped.
     pub(super) fn replacement(&self, sockets: &GuestsConfig) -> anyhow::Result<Rc<Self>> {
         self.multipath.set_addresses(&[]);
         Self::restart(self.record(), sockets, &self.record_changed)
     }
 
-    /// Whether it has a guest that cannot connect again after a restart.
+    /// Whether a vfio-user guest is connected. Such a guest cannot reconnect after a restart of the adapter.
     pub(super) fn has_nvme_guest(&self) -> bool {
         matches!(&self.server, Server::VfioUser(server, _) if server.has_client())
     }
 
-    /// Disconnects its guest and removes its socket.
+    /// Disconnects the guest and removes the socket.
     pub(super) async fn stop(&self) {
         self.stopped.notify_one();
         if let Some(task) = self.task.take() {
@@ -363,7 +366,7 @@ impl Attachment {
         matches!(&self.server, Server::VhostUser(server) if server.is_stopping())
     }
 
-    /// Logs why QEMU does not respond, since neither QEMU nor libvirt does.
+    /// Logs why QEMU does not respond, because neither QEMU nor libvirt reports the reason.
     async fn watch_monitor(&self) {
         let mut checks = 0u64;
         loop {
@@ -379,7 +382,7 @@ impl Attachment {
         }
     }
 
-    /// The caller knows the thread.
+    /// Returns the attachment's status. `thread` is 0, for the caller to fill in.
     pub(super) fn status(&self) -> AttachmentStatus {
         let Record {
             volume,
@@ -421,7 +424,7 @@ impl Attachment {
         }
     }
 
-    /// Stops taking commands from its guest, or goes on.
+    /// Pauses or resumes taking commands from the guest.
     pub(super) fn set_paused(&self, is_paused: bool) {
         match &self.server {
             Server::VfioUser(server, _) => server.set_paused(is_paused),
@@ -429,7 +432,7 @@ impl Attachment {
         }
     }
 
-    /// Whether it still waits for the writes from before a restart to expire.
+    /// Whether the attachment still waits for writes from before a restart to expire.
     pub(super) fn is_restarting(&self) -> bool {
         self.multipath.paths().is_empty()
     }
@@ -444,7 +447,8 @@ impl Attachment {
             }
     }
 
-    /// It has to be drained.
+    /// Returns the state for the adapter process that takes over, and adds descriptors to `files`. The attachment must be
+    /// drained.
     pub(super) fn image(&self, files: &mut Files) -> std::io::Result<Image> {
         Ok(Image {
             listener: self
@@ -460,7 +464,7 @@ impl Attachment {
         })
     }
 
-    /// Takes the guest of `image`, without serving it yet. Returns its listener.
+    /// Restores the guest from `image`, without serving it yet. Returns the image's listening socket.
     pub(super) fn restore(&self, image: &Image, files: &Files) -> anyhow::Result<Option<UnixListener>> {
         match (&self.server, &image.guest) {
             (_, None) => {}

@@ -60,8 +60,8 @@ const METADATA_DIR: &str = "metadata";
 /// How long `init` and `join` wait for a leader.
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How often the agent checks whether its metadata service has stopped, and tries to restart it. A full disk under
-/// `data_dir` may have space again by then.
+/// How often the agent checks whether its metadata service has stopped, and tries to restart the service. A restart can
+/// succeed once a full disk under `data_dir` has space again.
 const METADATA_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long an exiting agent waits for the data thread to close its drives and connections.
@@ -86,13 +86,13 @@ pub(crate) fn run(config: Config, exit_with_stdin: bool) -> anyhow::Result<ExitR
     raise_file_limit();
     let data_dir = DataDir::open(&config.data_dir)?;
     // Single-threaded: disk I/O runs on blocking threads, and a second worker would spend more time on waking the first
-    // than on work.
+    // worker than on work.
     let control = tokio::runtime::Builder::new_current_thread()
         .thread_name("weft-blocking")
         .enable_all()
         .build()
         .context("start the control runtime")?;
-    // The data threads look their counters up when they start.
+    // Install the recorder first: the data threads look up their counters when they start.
     weft_common::metrics::Recorder::install();
     let options = ThreadOptions {
         polling: Duration::from_micros(config.fabric.polling_us),
@@ -138,15 +138,15 @@ fn shutdown_by(cause: &str) -> ExitReason {
     ExitReason::Shutdown
 }
 
-/// The state of the control runtime. It handles one admin request at a time.
+/// The state of the control runtime, which handles one admin request at a time.
 pub(super) struct ControlPlane {
     pub(super) config: Config,
     pub(super) data_dir: DataDir,
     pub(super) data: DataThread<DataThreadState>,
-    /// This agent's certificate, and whom it trusts.
+    /// This agent's certificate, and the peers that the agent trusts.
     pub(super) security: Identity,
     keys: key_store::KeyStore,
-    /// The authority in the local metadata service, while that runs.
+    /// The certificate authority of the local metadata service; `None` while that service is not running.
     issuer: tokio::sync::watch::Sender<Option<service::Issuer>>,
     control_listener: TcpListener,
     nvme_listener: TcpListener,
@@ -159,7 +159,7 @@ pub(super) struct ControlPlane {
     pub(super) membership: Option<Membership>,
     pub(super) erasures: Erasures,
     recovery: Recovery,
-    /// Reports the end of the incarnation: `Ok` if it was fenced, or the error that keeps it from serving.
+    /// Reports the end of the incarnation: `Ok` if it was fenced, or the error that keeps the incarnation from serving.
     ended: mpsc::Sender<anyhow::Result<()>>,
 }
 
@@ -264,7 +264,7 @@ impl ControlPlane {
     ) -> anyhow::Result<ExitReason> {
         let mut signals = Signals::listen()?;
         crate::shutdown_request::record().context("install the signal handlers")?;
-        // Without waiting for a cluster: its other nodes may be started only after this one.
+        // Report readiness without waiting for a cluster: the other nodes may be started only after this node is ready.
         systemd::notify("READY=1");
         let stdin = async {
             if exit_with_stdin {
@@ -325,7 +325,7 @@ impl ControlPlane {
             () = handover::hand_over(membership) => SIGTERM,
             // A fenced incarnation has nothing left to hand over, and must not restart now.
             _ = ended.recv() => SIGTERM,
-            // The hand-over may depend on that task, and hosts must not be served without it.
+            // The hand-over may depend on the failed task, and hosts must not be served without that task.
             failure = supervisor::failed() => failure,
             name = signals.next() => name,
             () = stdin => "end of standard input",
@@ -334,7 +334,7 @@ impl ControlPlane {
 
     async fn handle(&mut self, request: AdminRequest) {
         if !matches!(request, AdminRequest::Recover(..)) {
-            // A survey may still hold drives that this request is about.
+            // The survey of `weft recover` may still have drives open that this request needs.
             let _ = self.data.call(async |state| drop(state.reopened.take())).await;
         }
         // The client may have disconnected. The request's effects stay even if the reply cannot be sent.
@@ -395,8 +395,8 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// Gives the node a new Raft member ID if its log is lost. The log held its votes and acknowledgements, so it must
-    /// not return under the old ID.
+    /// Gives the node a new Raft member ID if its Raft log is lost. The log held the member's votes and acknowledgements,
+    /// so the node must not return under the old ID.
     async fn renew_if_log_lost(&self, mut identity: NodeIdentity) -> anyhow::Result<NodeIdentity> {
         if !service::has_log(&self.data_dir.join(METADATA_DIR)) {
             tracing::warn!(
@@ -410,7 +410,7 @@ impl ControlPlane {
     }
 
     /// Starts the metadata service and the incarnation. If the service cannot use its files, drives and volumes are
-    /// served without it, and it is retried every [`METADATA_POLL_INTERVAL`].
+    /// served anyway, and the service's start is retried every [`METADATA_POLL_INTERVAL`].
     async fn start_cluster_services(&mut self, identity: NodeIdentity) -> anyhow::Result<()> {
         let service = self
             .start_metadata(Some(identity.group()), identity.node, identity.data_dir)
@@ -482,8 +482,8 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// Persists the nodes' control addresses. The metadata service has them in its own files, but the agent also has to
-    /// find the leader when it starts without that service.
+    /// Persists the nodes' control addresses in the identity file. The metadata service stores the addresses too, but the
+    /// agent must also find the leader when it starts without that service.
     async fn persist_seeds(&mut self) -> anyhow::Result<()> {
         let Some(membership) = &mut self.membership else {
             return Ok(());
@@ -512,8 +512,8 @@ impl ControlPlane {
         client
     }
 
-    /// Starts the incarnation in the background. It needs a leader, and admin requests are handled while it waits for
-    /// one.
+    /// Starts the incarnation in the background, so that admin requests are handled while the incarnation waits for a
+    /// leader.
     async fn start_incarnation(&mut self, membership: Membership) -> anyhow::Result<()> {
         self.recovery.finish(&self.data_dir)?;
         if let Some(service) = &membership.service {
@@ -572,7 +572,7 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// Adds a drive, and has the history name the holder of the credential that asks for it.
+    /// Adds a drive on behalf of `actor`, the credential that made the request, so that the event history names `actor`.
     async fn add_drive_for(
         &mut self,
         actor: Option<String>,

@@ -41,65 +41,66 @@ pub struct Config {
     pub rack: String,
     /// Directory for the agent's identity, Raft log and reservation tables. One agent per directory.
     pub data_dir: PathBuf,
-    /// gRPC for cluster, administration and watch. In an open cluster anybody who reaches it is an administrator.
+    /// The gRPC address for cluster traffic, administration and watches. In an open cluster, every client that can
+    /// connect is an administrator.
     #[serde(default = "default_control", deserialize_with = "addresses::listen_address")]
     pub control_listen: SocketAddr,
-    /// The control address that other nodes and clients are told: `HOST` or `HOST:PORT`. Once parsed it has a port, and
-    /// is also set if `control_listen` was a host name.
+    /// The control address that is advertised to other nodes and clients: `HOST` or `HOST:PORT`. After parsing, the value
+    /// has a port, and is also set if `control_listen` was a host name.
     #[serde(default)]
     pub control_advertise: Option<String>,
-    /// NVMe/TCP for drives and volumes.
+    /// The NVMe/TCP address for drives and volumes.
     #[serde(default = "default_nvme", deserialize_with = "addresses::listen_address")]
     pub nvme_listen: SocketAddr,
-    /// The NVMe/TCP address that other nodes and hosts are told: `HOST` or `HOST:PORT`. Once parsed it is `IP:PORT`,
-    /// because the discovery log has no place for a name.
+    /// The NVMe/TCP address that is advertised to other nodes and hosts: `HOST` or `HOST:PORT`. After parsing, the value
+    /// is `IP:PORT`, because the discovery log cannot hold a host name.
     #[serde(default)]
     pub nvme_advertise: Option<String>,
-    /// NVMe over RDMA for hosts, with discovery: an address of an RDMA device. Off unless it is set.
+    /// The address of an RDMA device at which hosts get NVMe over RDMA, with discovery. RDMA is off unless this is set.
     #[serde(
         default,
         deserialize_with = "addresses::optional_listen_address",
         skip_serializing_if = "Option::is_none"
     )]
     pub rdma_listen: Option<SocketAddr>,
-    /// NVMe/TCP discovery subsystem.
+    /// The address of the NVMe/TCP discovery subsystem.
     #[serde(default = "default_discovery", deserialize_with = "addresses::listen_address")]
     pub discovery_listen: SocketAddr,
-    /// Prometheus metrics over HTTP, at `/metrics`.
+    /// The address for Prometheus metrics over HTTP, at `/metrics`.
     #[serde(default = "default_metrics", deserialize_with = "addresses::listen_address")]
     pub metrics_listen: SocketAddr,
     /// What the metrics port requires of its clients.
     #[serde(default, deserialize_with = "in_any_case", skip_serializing_if = "is_default")]
     pub metrics_security: MetricsSecurity,
-    /// The REST API, the web console and Redfish. Off unless it is set.
+    /// The address of the REST API, the web console and Redfish. They are off unless this is set.
     #[serde(
         default,
         deserialize_with = "addresses::optional_listen_address",
         skip_serializing_if = "Option::is_none"
     )]
     pub api_listen: Option<SocketAddr>,
-    /// The directories under which a secure cluster accepts files as drives, other than those of `drives`.
+    /// The directories under which a secure cluster accepts files as drives, in addition to the files in `drives`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub drive_directories: Vec<PathBuf>,
     /// The drives of this server.
     #[serde(default, rename = "drive")]
     pub drives: Vec<DriveConfig>,
-    /// The volume engines of this node.
+    /// Settings of this node's volume engines.
     #[serde(default)]
     pub engine: EngineConfig,
-    /// This node's NVMe/TCP associations and its data threads.
+    /// Settings of this node's NVMe/TCP associations and data threads.
     #[serde(default)]
     pub fabric: FabricConfig,
-    /// How the agent gets into a cluster.
+    /// How the agent joins a cluster.
     #[serde(default, skip_serializing_if = "is_default")]
     pub join: JoinConfig,
-    /// What NVMe/TCP peers may use.
+    /// Limits on the resources that NVMe/TCP peers may use.
     #[serde(default, skip_serializing_if = "is_default")]
     pub limits: LimitsConfig,
-    /// The vfio-user sockets.
+    /// Settings of the guests' vfio-user sockets.
     #[serde(default, skip_serializing_if = "is_default")]
     pub guests: GuestsConfig,
-    /// The cluster keys of encrypted volumes.
+    /// Where the cluster keys for encrypted volumes come from.
     #[serde(default, skip_serializing_if = "is_default")]
     pub encryption: EncryptionConfig,
     /// The certificate and the backup repositories of `api_listen`.
@@ -107,11 +108,11 @@ pub struct Config {
     pub api: ApiConfig,
 }
 
-/// How an agent that is in no cluster gets into one. A member ignores it.
+/// How an agent that is in no cluster joins one. A cluster member ignores these settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct JoinConfig {
-    /// A file with a secret that `weft init`, `weft join` and `weft recover` have to prove.
+    /// A file with a secret that callers of `weft init`, `weft join` and `weft recover` must prove they know.
     pub bootstrap_secret_file: Option<PathBuf>,
     /// A file with a join token, with which the agent joins by itself.
     pub token_file: Option<PathBuf>,
@@ -119,7 +120,7 @@ pub struct JoinConfig {
     pub cluster: Vec<String>,
 }
 
-/// Keeps keys that earlier releases do not know out of a written file.
+/// Omits default values from a written file, so that releases that do not know a key still accept the file.
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
@@ -128,12 +129,12 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MetricsSecurity {
-    /// Plain HTTP, for anybody.
+    /// Plain HTTP, without authentication.
     #[default]
     None,
-    /// HTTPS with the node's certificate, for anybody.
+    /// HTTPS with the node's certificate, without authentication of clients.
     Tls,
-    /// HTTPS, for administrators and read-only credentials.
+    /// HTTPS, only for administrators and read-only credentials.
     Credential,
 }
 
@@ -141,27 +142,29 @@ pub enum MetricsSecurity {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct EngineConfig {
-    /// Limit for the page-map cache of one volume, in MiB. With 0 it may take all of `node_cache_mib`.
+    /// Limit for the page-map cache of one volume, in MiB. With 0, one volume may take all of `node_cache_mib`.
     #[serde(skip_serializing_if = "is_zero")]
     pub cache_mib: u32,
-    /// Page-map caches of all volumes of this node, in MiB. Above it, the largest caches shrink.
+    /// Limit for the page-map caches of all volumes of this node, in MiB. Above the limit, the largest caches shrink.
     pub node_cache_mib: u32,
     /// Log size at which a volume writes a checkpoint, in MiB.
     pub log_budget_mib: u32,
-    /// Total log size of this node's volumes, in MiB. Above it, the volume with the longest log writes a checkpoint.
+    /// Limit for the total log size of this node's volumes, in MiB. Above the limit, the volume with the longest log
+    /// writes a checkpoint.
     pub node_log_budget_mib: u32,
-    /// A column whose I/O has not completed after this time is skipped, in milliseconds.
+    /// The time after which a column whose I/O has not completed is skipped, in milliseconds.
     pub stall_ms: u64,
     /// Whether scattered ranges that hosts scan repeatedly are rewritten in order.
     #[serde(skip_serializing_if = "Clone::clone")]
     pub defragment: bool,
-    /// Cache of the blocks that this node's clones read from their bases, in MiB. 0 turns it off.
+    /// Size of the cache for blocks that this node's clones read from their bases, in MiB. 0 disables the cache.
     #[serde(skip_serializing_if = "is_default_base_cache")]
     pub base_cache_mib: u32,
     /// An empty flash drive, or a file, that caches what this node's volumes read from rotating drives.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_cache: Option<PathBuf>,
-    /// Memory in which a pass of de-duplication sorts its fingerprints, in MiB. The rest goes to the pool.
+    /// Memory in which a de-duplication pass sorts its fingerprints, in MiB. What does not fit is sorted on the pool's
+    /// drives.
     #[serde(skip_serializing_if = "is_default_dedup_memory")]
     pub dedup_memory_mib: u32,
 }
@@ -184,17 +187,18 @@ impl Default for EngineConfig {
 
 /// Guessed: about what a Linux guest reads while it boots.
 const BASE_CACHE_MIB: u32 = 256;
-/// A data thread frees all blocks of a base at once, which must take far less time than a lease lasts.
+/// Limited because a data thread frees all cached blocks of a base at once, which must take far less time than a lease
+/// lasts.
 const BASE_CACHE_MIB_MAX: u32 = 4096;
 
-/// Earlier releases reject the key.
+/// The default is not written, because releases that do not know the key reject it.
 fn is_default_base_cache(mib: &u32) -> bool {
     *mib == BASE_CACHE_MIB
 }
 
-/// Calculated: it sorts the fingerprints of 2 TiB with one merge.
+/// Calculated: enough to sort the fingerprints of 2 TiB with one merge.
 const DEDUP_MEMORY_MIB: u32 = 256;
-/// With less, a merge would have too few inputs.
+/// With less memory, a merge would have too few inputs.
 const DEDUP_MEMORY_MIB_MIN: u32 = 4;
 
 fn is_default_dedup_memory(mib: &u32) -> bool {
@@ -228,7 +232,7 @@ impl EngineConfig {
         settings
     }
 
-    /// The size of this node's cache of bases.
+    /// The size of this node's cache for the bases of clones.
     #[must_use]
     pub fn base_cache_bytes(&self) -> usize {
         bytes(self.base_cache_mib)
@@ -240,7 +244,7 @@ impl EngineConfig {
         Bounds {
             log_bytes: u64::from(self.node_log_budget_mib) << 20,
             cache_bytes: bytes(self.node_cache_mib),
-            // Enough to fill the time that each waits for Raft.
+            // Enough volumes open concurrently to fill the time that each opening waits for Raft.
             openings: 16,
         }
     }
@@ -254,38 +258,40 @@ fn bytes(mib: u32) -> usize {
     usize::try_from(mib).unwrap_or(usize::MAX >> 20) << 20
 }
 
-/// Settings of this node's NVMe/TCP associations and its data thread.
+/// Settings of this node's NVMe/TCP associations and data threads.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FabricConfig {
-    /// Keep-alive timeout of an association with a drive, in milliseconds. Either side closes it after this time.
+    /// Keep-alive timeout of an association with a drive, in milliseconds. Either side closes the association when it
+    /// expires.
     pub keep_alive_ms: u64,
     /// How long the data thread polls for more work before it sleeps, in microseconds. 0 disables polling.
     pub polling_us: u64,
-    /// The threads that serve volumes and drives.
+    /// The number of threads that serve volumes and drives.
     #[serde(skip_serializing_if = "fabric::is_one")]
     pub data_threads: usize,
-    /// When a data thread hands work to the others.
+    /// When a data thread hands work to the other data threads.
     #[serde(
         deserialize_with = "in_any_case",
         skip_serializing_if = "fabric::HandOver::is_default"
     )]
     pub hand_over: fabric::HandOver,
-    /// The CPU to pin the first data thread to, by its Linux number. The others get the next ones. By default none is pinned.
+    /// The Linux number of the CPU to pin the first data thread to. The other data threads get the following CPUs. By
+    /// default no thread is pinned.
     pub data_cpu: Option<usize>,
-    /// How NVMe travels between the nodes of a secure cluster.
+    /// The transport for NVMe between the nodes of a secure cluster.
     #[serde(
         deserialize_with = "in_any_case",
         skip_serializing_if = "fabric::Transport::is_default"
     )]
     pub transport: fabric::Transport,
-    /// One or two addresses for other nodes, the preferred one first. By default they use `nvme_listen`.
+    /// One or two addresses to which other nodes connect, the preferred address first. The default is `nvme_listen`.
     #[serde(
         deserialize_with = "fabric::address_list",
         skip_serializing_if = "Vec::is_empty"
     )]
     pub listen: Vec<SocketAddr>,
-    /// What other nodes are told in place of each address of `listen`.
+    /// The addresses that are advertised to other nodes, one in place of each address of `listen`.
     #[serde(
         deserialize_with = "fabric::address_list",
         skip_serializing_if = "Vec::is_empty"
@@ -312,7 +318,7 @@ fn default_rack() -> String {
     "rack1".to_owned()
 }
 
-/// Reads a choice whose names are in lower case.
+/// Deserializes an enum whose variant names are in lower case, and accepts any letter case.
 fn in_any_case<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<T, D::Error> {
     T::deserialize(
         String::deserialize(deserializer)?
@@ -350,7 +356,7 @@ pub const DEFAULT_API_PORT: u16 = 8420;
 /// Maximum length of a node, pool or volume name in bytes. Every NQN built from such a name fits its limit.
 pub const NAME_BYTES_MAX: usize = weft_client::validate::NAME_BYTES_MAX;
 
-/// Known keys by table, to name the nearest one when a key is unknown.
+/// The known keys of each table. The error for an unknown key suggests the nearest known key.
 const KEYS: &[(&str, &[&str])] = &[
     (
         "",
@@ -415,11 +421,10 @@ const KEYS: &[(&str, &[&str])] = &[
 ];
 
 impl Config {
-    /// Reads and checks a configuration file, resolves its host names, and makes its paths absolute. Logs what deserves a
-    /// warning.
+    /// Reads and checks a configuration file, resolves its host names, and makes its paths absolute. Logs any warnings.
     ///
     /// # Errors
-    /// The file cannot be read or is invalid. The error names the file, the key and the way out.
+    /// The file cannot be read or is invalid. The error names the file, the key and the remedy.
     pub fn load(path: &Path) -> anyhow::Result<Self> {
         let (config, warnings) = Self::load_with_warnings(path)?;
         for warning in warnings {
@@ -439,7 +444,7 @@ impl Config {
             let text = text.context("the file is not UTF-8 text; save it as UTF-8")?;
             let mut config = Self::parse_with_warnings(text, &mut warnings)?;
             paths::Bases::of(path)?.resolve(&mut config, &mut warnings)?;
-            // Two spellings may have become one path.
+            // Check again: two different spellings may have resolved to the same path.
             config.check()?;
             anyhow::Ok((config, warnings))
         };
@@ -479,10 +484,10 @@ impl Config {
             .unwrap_or_else(|| self.nvme_listen.to_string())
     }
 
-    /// Checks that this machine can serve `rdma_listen`, if that is set.
+    /// Checks that this machine can serve RDMA at `rdma_listen`, if that key is set.
     ///
     /// # Errors
-    /// The library, the device or the allowance of locked memory is missing.
+    /// The RDMA library or device is missing, or the limit on locked memory is too low.
     pub fn check_rdma(&self) -> anyhow::Result<()> {
         let Some(address) = self.rdma_listen else {
             return Ok(());
@@ -490,7 +495,7 @@ impl Config {
         weft_rdma::Verbs::check(Some(address.ip())).with_context(|| format!("rdma_listen = \"{address}\""))
     }
 
-    /// Returns the listeners with a key of their own.
+    /// Returns the TCP listeners that have a top-level key, each with the name of that key.
     pub(crate) fn listeners(&self) -> Vec<(&'static str, SocketAddr)> {
         let always = [
             ("control_listen", self.control_listen),
@@ -682,7 +687,7 @@ mod tests {
         let (_, example) = page.split_once("```toml\n").unwrap();
         let (example, _) = example.split_once("```").unwrap();
         let mut config = Config::parse(example).unwrap();
-        // Defaults are not written.
+        // Default values are not serialized, so give these keys other values.
         config.fabric.data_threads = 2;
         config.fabric.hand_over = fabric::HandOver::Never;
         config.engine.base_cache_mib = 0;

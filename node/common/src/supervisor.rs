@@ -1,8 +1,9 @@
-//! Notices that a vital task has failed, so that the process restarts and does not run on without it
+//! Detects the failure of a vital task, so that the process restarts instead of running on without the task
 //! (`docs/design/supervision.md`).
 //!
-//! Tokio drops a task that panics and continues. The panic hook here sees every panic, whichever crate has spawned the
-//! task. A panic is a failure of the process if it happens in a task started by this module, or on a vital thread.
+//! Tokio drops a task that panics, and continues. This module's panic hook sees every panic, whichever crate spawned the
+//! task. A panic is a failure of the process if it happens in a named task (a task started by this module), or on a vital
+//! thread.
 
 #[cfg(debug_assertions)]
 mod injection;
@@ -19,34 +20,35 @@ use tokio::time::timeout;
 
 use crate::metrics::TASK_FAILURES;
 
-/// Passes the number of recent failures on to the process that replaces this one.
+/// The environment variable that passes the number of recent failures to the successor process.
 const FAILURES_VARIABLE: &str = "WEFT_TASK_FAILURES";
 
-/// Set if the process that this one replaces has failed, and not for the first time.
+/// The environment variable that is set if the predecessor process failed, and not for the first time.
 const PAUSE_VARIABLE: &str = "WEFT_TASK_FAILED_AGAIN";
 
-/// The uptime before a restart for a task without a name, by the number of earlier failures; a guess. The cause of its
-/// panic may move with a volume or a host, and would otherwise restart one agent after another in a tight loop.
+/// The minimum uptime before a restart for the panic of an unnamed task, indexed by the number of earlier failures.
+/// Guessed. The panic's cause may move with a volume or a host, and would otherwise restart one agent after another in a
+/// tight loop.
 const MIN_UPTIME_SECONDS: [u64; 5] = [0, 15, 60, 240, 600];
 
-/// The pause before a process starts after repeated failures. It equals `RestartSec` of the agent's unit.
+/// The pause before a process starts after repeated failures. Equals `RestartSec` of the agent's systemd unit.
 const START_PAUSE: Duration = Duration::from_secs(5);
 
 /// The uptime after which earlier failures no longer count.
 const FORGET_AFTER: Duration = Duration::from_secs(3600);
 
-/// The longest description of a failure, in characters. It goes into every report to the leader.
+/// The maximum length of a failure's description, in characters. The description goes into every report to the leader.
 const DESCRIPTION_MAX: usize = 300;
 
 static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// The first failure. Later ones are usually its consequences.
+/// The first failure. Later failures are usually its consequences.
 static FAILURE: SetOnce<String> = SetOnce::const_new();
 
-/// Set when a named task has failed. The process must not serve without it: it might ignore a detach, for example.
+/// Set when a named task has failed. The process must not serve without that task: it might ignore a detach, for example.
 static URGENT: SetOnce<()> = SetOnce::const_new();
 
-/// Set when the process has begun to end its tasks, which then miss each other.
+/// Set when the process has begun to end its tasks. A task may then fail merely because another task is gone.
 static STOPPED: SetOnce<()> = SetOnce::const_new();
 
 tokio::task_local! {
@@ -55,7 +57,7 @@ tokio::task_local! {
 
 /// Installs the panic hook. Any panic on a thread whose name `is_vital_thread` accepts is a failure.
 ///
-/// Call it before anything is served: after repeated failures it pauses, which bounds the rate of restarts.
+/// Call this before serving anything: after repeated failures the function sleeps, which bounds the rate of restarts.
 pub fn install(is_vital_thread: fn(&str) -> bool) {
     if std::env::var_os(PAUSE_VARIABLE).is_some() {
         tracing::warn!(pause = ?START_PAUSE, "tasks have failed repeatedly; pausing before the start");
@@ -65,7 +67,7 @@ pub fn install(is_vital_thread: fn(&str) -> bool) {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         print(panic);
-        // Without the panic's message, which may quote data that readers of the cluster's health must not see.
+        // Omit the panic's message, which may quote data that readers of the cluster's health must not see.
         let reason = panic
             .location()
             .map_or("panic".to_owned(), |location| format!("panic in {location}"));
@@ -77,7 +79,7 @@ pub fn install(is_vital_thread: fn(&str) -> bool) {
     }));
 }
 
-/// Runs `task` so that its panic is a failure under `name`. It may return.
+/// Wraps `task` so that a panic in it is a failure under `name`. A normal return is not a failure.
 pub fn supervised<F: Future>(name: &'static str, task: F) -> impl Future<Output = F::Output> {
     #[cfg(debug_assertions)]
     let task = injection::panic_on_request(name, Box::pin(task));
@@ -94,13 +96,13 @@ pub fn spawn_local<F: Future + 'static>(name: &'static str, task: F) -> JoinHand
     tokio::task::spawn_local(supervised(name, task.boxed_local()))
 }
 
-/// Reports that the vital task `name` cannot go on.
+/// Reports that the vital task `name` cannot continue.
 pub fn fail(name: &str, reason: impl Display) {
     let _ = URGENT.set(());
     record(name, reason);
 }
 
-/// Ends the supervision. Call it when the process is about to exit or restart, before it drops its tasks.
+/// Ends the supervision. Call this when the process is about to exit or restart, before it drops its tasks.
 pub fn stop() {
     let _ = STOPPED.set(());
 }
@@ -117,7 +119,7 @@ fn record(name: &str, reason: impl Display) {
     );
 }
 
-/// Returns the task that has failed in this process and the reason, if one has.
+/// Returns the name of the first task that has failed in this process, with the reason; `None` if no task has failed.
 #[must_use]
 pub fn failure() -> Option<&'static str> {
     FAILURE.get().map(String::as_str)
@@ -128,8 +130,8 @@ pub async fn failed() -> &'static str {
     FAILURE.wait().await
 }
 
-/// Completes with the [`failure`] when the process should restart: at once, unless only tasks without a name have failed,
-/// and its predecessor has failed too.
+/// Completes with the [`failure`] when the process should restart. The restart is due at once, unless only unnamed tasks
+/// have failed and the predecessor process failed too.
 pub async fn restart_due() -> &'static str {
     let publish = || metrics::gauge!(TASK_FAILURES).set(recent_failures());
     publish();
@@ -151,7 +153,7 @@ pub async fn restart_due() -> &'static str {
     failure
 }
 
-/// Tells the process that will replace this one how many failures it follows.
+/// Passes the number of recent failures to `successor`, the process that will replace this process.
 pub fn pass_on_failures(successor: &mut Command) -> &mut Command {
     if FAILURE.initialized() && recent_failures() > 1 {
         successor.env(PAUSE_VARIABLE, "1");

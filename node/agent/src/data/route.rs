@@ -1,12 +1,12 @@
 //! The block device of a volume on this node: commands go to the local engine if this node owns the volume, and
 //! otherwise to the owner over NVMe/TCP.
 //!
-//! [`weft_incarnation::forwarding`] makes every decision; this module executes them with tokio and the initiator. It
-//! opens one association to the owner for each host association, with that host's identity.
+//! [`weft_incarnation::forwarding`] makes every decision; this module executes the decisions with tokio and the
+//! initiator. For each host association, the module opens one association to the owner, with that host's identity.
 //!
-//! An owner that has lost its lease completes no command. Commands that wait for its engine end with an unknown
-//! outcome, so that hosts fail over without waiting for their own timeout, which is half a minute in Linux.
-//! `docs/design/fencing.md` says why that is safe.
+//! An owner that has lost its lease completes no command. Commands that wait for its engine end with an unknown outcome,
+//! so that hosts fail over without waiting for their own timeout, which is half a minute in Linux.
+//! `docs/design/fencing.md` explains why that is safe.
 
 mod usage;
 
@@ -51,24 +51,24 @@ pub(crate) struct Slot {
     served: RefCell<Served>,
     info: Cell<DeviceInfo>,
     owner_subnqn: Nqn,
-    /// Reaches the owner. Plain TCP is used without one.
+    /// Opens connections to the owner. `None` means plain TCP.
     dialer: RefCell<Option<Arc<dyn Dialer>>>,
-    /// Proves to the owner that this is an agent, if the host has secrets.
+    /// The keys with which this agent authenticates to the owner, if the host has secrets.
     pub(super) keyring: RefCell<Option<weft_initiator::Keyring>>,
     /// Notified when `served` is set.
     changed: Notify,
     /// Raised while the local engine has no lease.
     lease_lost: LeaseLost,
-    /// Associations of hosts with this node, and their commands. Those of forwarding nodes do not count.
+    /// The number of host associations with this node, and of their commands. Forwarding nodes do not count.
     hosts: Cell<u32>,
     host_commands: Cell<u64>,
-    /// Tells the local engine's gate whose command it gets.
+    /// Tells the local engine's gate which host sent the command being submitted.
     pub(super) caller: Caller,
     usage: usage::Usage,
 }
 
 impl Slot {
-    /// Returns a volume that is not served yet. `owner_subnqn` is the subsystem that only the owner serves.
+    /// Returns the slot of a volume that is not served yet. `owner_subnqn` is the subsystem that only the owner serves.
     pub(crate) fn new(owner_subnqn: Nqn, info: DeviceInfo) -> Rc<Self> {
         Rc::new(Self {
             served: RefCell::new(Served::Nowhere),
@@ -99,8 +99,8 @@ impl Slot {
         self.changed.notify_waiters();
     }
 
-    /// Records that the local engine has lost its lease: it gets no new commands, and those in flight end with an
-    /// unknown outcome.
+    /// Records that the local engine has lost its lease. The engine gets no new commands, and commands in flight end with
+    /// an unknown outcome.
     pub(crate) fn silence(&self) {
         self.set_served(Served::Nowhere);
         self.lease_lost.begin();
@@ -131,7 +131,7 @@ impl Slot {
         self.hosts.get() > 0
     }
 
-    /// Returns the commands that hosts have sent to this node since [`Self::reset_host_commands`].
+    /// Returns the number of commands that hosts have sent to this node since [`Self::reset_host_commands`].
     pub(super) fn host_commands(&self) -> u64 {
         self.host_commands.get()
     }
@@ -165,13 +165,13 @@ impl Slot {
         })))
     }
 
-    /// Returns the device of the owner's subsystem for commands that were forwarded for `host`. It never forwards.
+    /// Returns the device that serves commands forwarded for `host` to the owner's subsystem. This device never forwards.
     pub(crate) fn owner_device(self: &Rc<Self>, host: HostId) -> Device {
         Rc::new(OwnedDevice(self.clone(), host))
     }
 }
 
-/// An association with the owner, in the host's name.
+/// An association with the owner, made with the host's identity.
 struct OwnerConnection {
     address: SocketAddr,
     controller: Rc<Controller>,
@@ -201,8 +201,8 @@ impl Route {
         usable.then(|| connection.namespace.clone())
     }
 
-    /// Ends the route and resets its connection, so that commands which have not reached the owner never do: the host
-    /// may already be retrying them on another path.
+    /// Ends the route and resets its connection, so that commands which have not reached the owner never arrive there.
+    /// The host may already be retrying those commands on another path.
     fn close(&self) {
         self.policy.close();
         if let Some(connection) = self.connection.take() {
@@ -213,7 +213,7 @@ impl Route {
         }
     }
 
-    /// Connects to the owner in the host's name, one attempt at a time. Returns whether there is a connection now.
+    /// Connects to the owner with the host's identity, one attempt at a time. Returns whether there is a connection now.
     async fn connect(self: Rc<Self>, address: SocketAddr) -> bool {
         let _one_at_a_time = self.connecting.lock().await;
         if self.connected_to(&address).is_some() {
@@ -237,7 +237,7 @@ impl Route {
         options
     }
 
-    /// Opens an association with the owner. The caller holds `connecting`, and stores the result before it lets go.
+    /// Opens an association with the owner. The caller holds `connecting`, and stores the result before releasing that lock.
     async fn open(self: &Rc<Self>, address: SocketAddr) -> Option<OwnerConnection> {
         let connected = tokio::select! {
             connected = Controller::connect(self.options(address)) => connected,
@@ -275,8 +275,8 @@ impl Route {
         })
     }
 
-    /// Replaces the association `old` without failing a command: it serves until the new one does, and ends when its
-    /// last command has completed.
+    /// Replaces the association `old` without failing a command. `old` serves until the new association is open, and is
+    /// closed when its last command has completed.
     async fn replace(self: Rc<Self>, address: SocketAddr, old: Rc<Controller>) {
         let is_current = || {
             let connection = self.connection.borrow();
@@ -300,7 +300,7 @@ impl Route {
         old.abandon(CloseReason::Disconnected);
     }
 
-    /// Waits for a device that takes the command, or for the command to be refused.
+    /// Waits until a device can take the command, or until the forwarding policy refuses the command.
     async fn wait_for_device(self: &Rc<Self>, deadline: Deadline) -> Result<Device, BlockError> {
         loop {
             let changed = self.slot.changed.notified();
@@ -317,7 +317,7 @@ impl Route {
                     return Ok(with_submit_deadline(connection, submit_deadline));
                 }
                 Action::Connect { owner, until } => {
-                    // A task of its own, so that the attempt outlives this command and serves the next one.
+                    // Connect in a separate task, so that the attempt outlives this command and serves the next command.
                     let connecting = tokio::task::spawn_local(self.clone().connect(owner));
                     if let Ok(Ok(false)) = timeout_at(until.into(), connecting).await {
                         sleep(RECONNECT_PAUSE).await;
@@ -339,12 +339,12 @@ impl Route {
             .as_ref()
             .map(|connection| connection.namespace.clone());
         if let Some(namespace) = namespace {
-            // If this fails, the association is about to end, and the next one reads the size anyway.
+            // If the refresh fails, the association is about to end, and the next association reads the size anyway.
             let _ = namespace.refresh().await;
         }
     }
 
-    /// Runs a command until it completes or may no longer be retried. `first` is its first attempt, if one was made.
+    /// Runs a command until it completes or may no longer be retried. `first` is an attempt that was already submitted.
     async fn run<T>(
         self: Rc<Self>,
         first: Option<Io<T>>,
@@ -396,7 +396,7 @@ impl Route {
                 submit_deadline,
             } => with_submit_deadline(connection, submit_deadline),
             Action::Connect { .. } | Action::Wait { .. } | Action::Refuse(_) => {
-                // The block contract has a command make progress whether or not its caller polls it.
+                // Spawn a task: the block-device contract requires progress whether or not the caller polls the command.
                 let (sender, receiver) = tokio::sync::oneshot::channel();
                 let waiting = self.clone().run(None, deadline, command);
                 tokio::task::spawn_local(async move {
@@ -405,7 +405,7 @@ impl Route {
                 return Io::running(async move { receiver.await.unwrap_or(Err(BlockError::Unknown)) });
             }
         };
-        // The fast path: the command starts within this call, as the block contract requires.
+        // The fast path: the command starts within this call, as the block-device contract requires.
         self.slot.caller.set(self.host.hostid);
         let (first, route) = (command(&device), self.clone());
         Io::running(async move {
@@ -436,7 +436,7 @@ fn count_if_final(error: &BlockError) {
     }
 }
 
-/// The device of one host association. It is dropped when the association ends, even with commands in flight.
+/// The device of one host association. The device is dropped when the association ends, even with commands in flight.
 struct RoutedDevice(Rc<Route>);
 
 impl Drop for RoutedDevice {
@@ -508,7 +508,7 @@ impl BlockDevice for RoutedDevice {
     }
 }
 
-/// The device of the owner's subsystem, to which other nodes forward.
+/// The device of the owner's subsystem, to which other nodes forward commands.
 struct OwnedDevice(Rc<Slot>, HostId);
 
 impl OwnedDevice {
@@ -678,7 +678,7 @@ mod tests {
             let routed = slot.device(host(), None, &Arrival::new(Instant::now()));
             let block = |byte| vec![Bytes::from(vec![byte; 4096])];
             let mut held = routed.write(Lba(0), &block(7), Durability::Durable);
-            // The process is paused while the command waits for a route. When it resumes, there is one.
+            // The process is paused while the command waits for a route. When the process resumes, a route exists.
             assert!(futures_util::poll!(&mut held).is_pending());
             tokio::task::yield_now().await;
             std::thread::sleep(ROUTE_WAIT);
@@ -736,7 +736,8 @@ mod tests {
             let arrival = Arrival::new(Instant::now());
             let routed = slot.device(host(), Some(KATO), &arrival);
             let write = |byte| routed.write(Lba(0), &[Bytes::from(vec![byte; 4096])], Durability::Durable);
-            // The first write waits for the connection, the last one in its send queue.
+            // When its association ends, write 7 is waiting for the connection, and write 9 is in the connection's send
+            // queue.
             let waiting = write(7);
             sleep(Duration::from_millis(5)).await;
             drop(routed);

@@ -1,4 +1,4 @@
-//! `weft drive check`: tests whether a block device or a namespace of an NVMe-oF target can be a drive. It needs no cluster.
+//! `weft drive check`: tests whether a block device or a namespace of an NVMe-oF target can be a drive. Needs no cluster.
 
 mod data;
 
@@ -24,28 +24,28 @@ use super::external::Target;
 /// What a check may do to the drive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission {
-    /// Read it.
+    /// Only read the drive.
     Read,
-    /// Write to it, if it is empty.
+    /// Write to the drive if it is empty.
     Write,
-    /// Write to it, unless a cluster has reserved it.
+    /// Write to the drive even if it holds data, unless a cluster has reserved it.
     Overwrite,
 }
 
 /// A namespace of an NVMe-oF target.
 #[derive(Clone, Debug)]
 pub struct Namespace {
-    /// The target, as `HOST:PORT`.
+    /// The target's address, as `HOST:PORT`.
     pub address: String,
-    /// Its transport.
+    /// The transport over which the target is reached.
     pub transport: TransportType,
-    /// The subsystem.
+    /// The subsystem NQN.
     pub subnqn: Nqn,
     /// The namespace's ID.
     pub nsid: u32,
     /// The host NQN to connect with.
     pub host: Nqn,
-    /// That host's secrets, if it needs any.
+    /// The secrets of `host`, if the target requires any.
     pub secrets: SecretSet,
 }
 
@@ -55,29 +55,29 @@ pub struct Namespace {
 pub enum Outcome {
     /// The drive does what Weft needs.
     Passed,
-    /// It works, with a drawback.
+    /// The drive works, with a drawback.
     Warning,
-    /// It must not be used.
+    /// The drive must not be used.
     Failed,
     /// The test was not run.
     Skipped,
 }
 
-/// One test.
+/// The result of one test.
 #[derive(Clone, Debug, Serialize)]
 pub struct Test {
-    /// Its name.
+    /// The test's name.
     pub name: &'static str,
-    /// Its outcome.
+    /// The test's outcome.
     pub outcome: Outcome,
-    /// What was found.
+    /// What the test found.
     pub detail: String,
 }
 
-/// The tests of one drive.
+/// The results of all tests of one drive.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
-    /// In the order in which they ran.
+    /// The tests, in the order in which they ran.
     pub tests: Vec<Test>,
 }
 
@@ -110,7 +110,7 @@ impl Report {
         }
     }
 
-    /// Runs the tests that only read. Returns what the drive holds, unless one has failed.
+    /// Runs the read-only tests. Returns what the drive holds, or `None` if a test has failed.
     async fn inspect(&mut self, device: &Device) -> Option<Contents> {
         let info = device.info();
         let size = format!(
@@ -174,7 +174,7 @@ fn may_write(permission: Permission, contents: &Contents) -> anyhow::Result<bool
     }
 }
 
-/// Returns the name of a loop device that `path` backs. Linux takes no lock on such a file.
+/// Returns the name of a loop device whose backing file is `path`. Linux takes no lock on a backing file.
 pub(super) fn loop_device_of(path: &Path) -> Option<String> {
     let identity = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
     let own = identity(path)?;
@@ -186,10 +186,10 @@ pub(super) fn loop_device_of(path: &Path) -> Option<String> {
     found?.file_name().into_string().ok()
 }
 
-/// Tests a block device or a file. Call it on a `LocalRuntime`.
+/// Tests a block device or a file. Must run on a `LocalRuntime`.
 ///
 /// # Errors
-/// It cannot be opened, is in use, or holds data that `permission` does not cover. Nothing has been written then.
+/// The drive cannot be opened, is in use, or holds data that `permission` does not cover. Nothing has been written then.
 pub async fn check_path(path: &Path, permission: Permission) -> anyhow::Result<Report> {
     if let Some(device) = loop_device_of(path).filter(|_| permission != Permission::Read) {
         bail!(
@@ -226,7 +226,7 @@ pub async fn check_path(path: &Path, permission: Permission) -> anyhow::Result<R
     Ok(report)
 }
 
-/// Tests a namespace, and its target's reservations. Call it on a `LocalRuntime`.
+/// Tests a namespace, and its target's reservations. Must run on a `LocalRuntime`.
 ///
 /// # Errors
 /// As [`check_path`].

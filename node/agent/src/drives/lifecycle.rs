@@ -38,8 +38,8 @@ use super::smart::SmartWarnings;
 use super::{persisted_drives, upkeep};
 use crate::data::shards::DataThreads;
 
-/// Interval at which a drive that waits for its node to release it checks the map. It is longer than that of the lease
-/// checks, so that each poll finds a new confirmation while the original serves.
+/// How often the map is polled while a drive waits for its former node to release it. The interval is longer than that of
+/// the lease checks, so each poll finds a new confirmation if the original drive still serves.
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A local drive that has failed and was closed.
@@ -53,7 +53,7 @@ struct FailedDrive {
 pub(crate) struct LocalDrives {
     records: Rc<DriveRecords>,
     threads: DataThreads,
-    /// A drive that has moved here was remote before.
+    /// The remote drives. A drive that moves to this server has to be removed from them.
     remote: Rc<RemoteDrives>,
     data_dir: PathBuf,
     open_drives: OpenDrives,
@@ -105,7 +105,7 @@ impl LocalDrives {
         self.active.borrow().contains_key(&drive)
     }
 
-    /// Whether `drive` is in service, and freed space is deallocated on it.
+    /// Whether `drive` is in service, and deallocates its freed space.
     pub(super) fn deallocates(&self, drive: DriveId) -> bool {
         self.active
             .borrow()
@@ -166,8 +166,8 @@ impl LocalDrives {
         drives.find_map(|(id, local)| (local.path == path && !local.is_gone()).then_some(*id))
     }
 
-    /// Marks offline the local drives that the map expects but that are not in service, so that no space is allocated
-    /// on them and the operator sees it.
+    /// Marks offline the local drives that the map expects but that are not in service, so that no space is allocated on
+    /// those drives and the operator sees that they are missing.
     async fn report_absent_drives(&self) {
         let map = self.records.map();
         let absent = view::drives(&map).filter(|drive| {
@@ -184,8 +184,9 @@ impl LocalDrives {
         }
     }
 
-    /// Marks failed the drive that `successor`, a blank device or a new drive, has replaced at its path. The old drive is
-    /// then rebuilt without the wait for its return. It goes online again if its label turns up.
+    /// Marks failed the drive that `successor`, a blank device or a new drive, has replaced at the same path. The old
+    /// drive is then rebuilt without waiting for its return. The old drive goes online again if a device with its label
+    /// appears.
     async fn report_replaced_by(&self, successor: &LocalDrive) {
         let locations = Locations::load(&self.data_dir).await;
         let map = self.records.map();
@@ -217,14 +218,13 @@ impl LocalDrives {
         }
     }
 
-    /// Puts a local drive into service. On failure, logs the reason and closes the drive; the other drives serve
-    /// without it.
+    /// Puts a local drive into service. On failure, logs the reason and closes the drive; the other drives keep serving.
     pub(crate) async fn add_local_or_skip(self: &Rc<Self>, drive: Rc<LocalDrive>) {
         let Err(error) = self.add_local(drive.clone(), Overwrite::Refused).await else {
             return;
         };
         tracing::error!(drive = %drive.path.display(), "drive left out: {error:#}");
-        // Its former node may have been stopped a moment ago, or be starting.
+        // The drive's former node may have been stopped a moment ago, or may be starting.
         if let Some(ServedElsewhere { drive: id, .. }) = error.downcast_ref() {
             self.left_out.insert(&drive.path, None, &error);
             tokio::task::spawn_local(self.clone().await_release(Rc::downgrade(&drive), *id));
@@ -261,15 +261,15 @@ impl LocalDrives {
         }
     }
 
-    /// Puts `local` into service once its former node is down or has released it. Gives up when the original responds,
-    /// which proves that `local` is a copy.
+    /// Puts `local` into service once its former node is down or has released the drive. Closes `local` instead if the
+    /// original drive responds, which proves that `local` is a copy.
     async fn await_release(self: Rc<Self>, local: Weak<LocalDrive>, id: DriveId) {
         self.threads.fabric().want([id]);
         let mut confirmed_at = self.threads.fabric().confirmed_at(id);
         let mut confirmations = 0;
         loop {
             tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
-            // `weft drive add` closes it to open it again.
+            // `weft drive add` may have closed the drive in order to reopen it.
             let Some(local) = local.upgrade() else { return };
             let map = self.records.map();
             let is_served = |drive: &Drive| map.is_home_up(drive) && !map.is_movable(drive);
@@ -278,7 +278,7 @@ impl LocalDrives {
             }
             let latest = self.threads.fabric().confirmed_at(id);
             confirmations += u32::from(std::mem::replace(&mut confirmed_at, latest) != latest);
-            // The first may answer a check that was sent before the drive was moved.
+            // The first confirmation may belong to a lease check that was sent before the drive was moved.
             if confirmations >= 2 {
                 return self.close(&local);
             }
@@ -290,7 +290,7 @@ impl LocalDrives {
         open_drives.retain(|open| !Rc::ptr_eq(open, drive));
     }
 
-    /// Takes a drive out of service and closes it if it is local, so that it can be pulled or added again.
+    /// Takes a drive out of service. A local drive is also closed, so that it can be pulled or added again.
     fn release(&self, drive: DriveId) -> Option<Rc<LocalDrive>> {
         self.remote.remove_from_shards(drive);
         self.fences.remove(drive);
@@ -299,7 +299,7 @@ impl LocalDrives {
         Some(released)
     }
 
-    /// Drops a removed drive from the persisted list. The device may have another use by the next start.
+    /// Drops a removed drive's path from the persisted list, because the device may have another use by the next start.
     async fn forget(self: Rc<Self>, path: PathBuf) {
         let state_file = self.data_dir.join(persisted_drives::FILE);
         let removed = tokio::task::spawn_blocking(move || persisted_drives::forget(&state_file, &path)).await;
@@ -310,8 +310,8 @@ impl LocalDrives {
         }
     }
 
-    /// Puts a labelled local drive into service, also one that was moved here. `overwrite` forces the use of an outdated
-    /// copy of another node's drive.
+    /// Puts a labelled local drive into service, including a drive that was moved from another server. `overwrite` forces
+    /// the use of an outdated copy of another node's drive.
     ///
     /// # Errors
     /// The drive has no valid label, holds foreign data, is not in the cluster map or is a copy, or its reservations
@@ -369,7 +369,7 @@ impl LocalDrives {
         served
     }
 
-    /// Reserves `local` if it is a LUN. `known` is its record from before the claim.
+    /// Reserves `local` if it is a LUN. `known` is the drive's entry in the map from before the claim.
     async fn reserve_lun(
         &self,
         local: &LocalDrive,
@@ -389,8 +389,8 @@ impl LocalDrives {
         local.reserve_lun(holder, former.as_deref()).await
     }
 
-    /// Establishes the reservation of a drive that has been claimed, fences dead incarnations, and presents it. `file`
-    /// holds its reservations.
+    /// Establishes the reservation of a claimed drive, fences dead incarnations, and presents the drive to other agents.
+    /// `file` stores the drive's reservation table.
     async fn serve_local(
         self: &Rc<Self>,
         local: &Rc<LocalDrive>,
@@ -400,8 +400,8 @@ impl LocalDrives {
     ) -> anyhow::Result<()> {
         let uuid = known.uuid;
         if local.former_id().is_some_and(|former| former != known.id) {
-            // The drive was removed and added again under a new ID. Discard its old registrations: the cluster no
-            // longer tracks which of them are dead and have to be fenced.
+            // The drive was removed and added again under a new ID. Discard its old registrations: the cluster no longer
+            // tracks which registrations are dead and have to be fenced.
             discard_table(&file)?;
         }
         let namespace =
@@ -411,7 +411,8 @@ impl LocalDrives {
                 }
                 error => error.into(),
             })?;
-        // Other agents release quarantined chunks on the strength of this.
+        // With a single path, a reconnect waits for the host's earlier writes. Other agents rely on that to release
+        // quarantined chunks.
         namespace.set_single_path();
         tokio::task::spawn_local(namespace.finish_dropped());
         local_drive::restore_registrations(&namespace, &self.records.cluster, map, known.id)
@@ -420,14 +421,14 @@ impl LocalDrives {
         local_drive::enforce(&namespace, &self.records.cluster, PersistChange::Set)
             .await
             .context("establish the reservation")?;
-        // The label gets its ID afterwards, so a crash in between repeats this step.
+        // The drive ID is written to the label only afterwards, so this step is repeated after a crash in between.
         if local.former_id() != Some(known.id) {
             self.report_replaced_by(local).await;
         }
         Locations::record(&self.data_dir, &local.path, uuid).await;
         local.persist_id(known.id, self.records.node).await?;
         let label = local.label.borrow().clone()?.label;
-        // An older version of a drive that has grown: its last copy lies among the chunks.
+        // The label predates the drive's growth, so the label's last copy lies among the chunks.
         if label.chunks_end_mib < known.end_mib {
             local.grow(Overwrite::Forced).await?;
         }
@@ -443,7 +444,7 @@ impl LocalDrives {
         let confirmation = self.threads.fabric().add(id, transport);
         self.fences.add(id, namespace.clone()).await;
         self.threads.first.presenter.add_drive(id, uuid, &namespace)?;
-        // It may have been taken out of service meanwhile.
+        // The drive may have been taken out of service meanwhile.
         for other in self.threads.all.others().iter().filter(|_| self.is_active(id)) {
             let (drive, reservations, confirmation) =
                 (local.drive.share(), namespace.share(), confirmation.clone());
@@ -485,7 +486,7 @@ impl LocalDrives {
         Ok(())
     }
 
-    /// Takes a local drive out of service when it fails. Holds no reference to the drive, and returns when it is
+    /// Takes a local drive out of service when it fails. Holds no reference to the drive, and returns when the drive is
     /// closed.
     async fn watch_health(
         self: Rc<Self>,
@@ -509,7 +510,7 @@ impl LocalDrives {
         }
     }
 
-    /// Stops serving or expecting a drive that is on another server.
+    /// Stops serving or expecting a drive that the map places on another server.
     pub(super) fn disown(self: &Rc<Self>, map: &ClusterMap, drive: &Drive) {
         if self.is_active(drive.id) {
             tracing::error!(
@@ -525,7 +526,7 @@ impl LocalDrives {
             let (this, uuid) = (self.clone(), drive.uuid);
             tokio::task::spawn_local(async move {
                 let locations = Locations::load(&this.data_dir).await;
-                // Another device may be at that path, in service or not.
+                // Keep a path that exists: another device may be there, in service or not.
                 if let Some(path) = locations.path_of(uuid).filter(|path| !path.exists()) {
                     let name = failed.map_or_else(|| short_name(path), |failed| failed.name);
                     weft_block::metrics::taken_out(&name);

@@ -1,5 +1,5 @@
-//! Local drives. Each is opened and locked once and labelled when it is added to the cluster. From then on its label
-//! identifies it, not its path.
+//! Local drives. Each drive is opened and locked once, and labelled when it is added to the cluster. From then on the
+//! label identifies the drive, not the path.
 
 use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};
@@ -27,22 +27,22 @@ pub(crate) struct LocalDrive {
     /// The drive's name in metrics.
     pub(crate) name: String,
     pub(super) given: GivenMedia,
-    /// Why the cluster has not recorded that.
+    /// Why the cluster has refused to record the drive's class and indirection unit.
     pub(super) refused_media: RefCell<Option<String>>,
-    /// Whether freed space is deallocated on it.
+    /// Whether freed space is deallocated on the drive.
     pub(super) deallocates: bool,
     pub(crate) drive: Drive,
     /// The drive's label, or the reason why it has none.
     pub(crate) label: RefCell<Result<Found, LabelError>>,
     /// Held while the label is being changed.
     label_lock: tokio::sync::Mutex<()>,
-    /// What another program has written beside the label.
+    /// Data that another program has written beside the label.
     foreign: Cell<Option<ForeignData>>,
-    /// The write mark when the drive was opened.
+    /// The drive's write mark at the time when the drive was opened.
     write_mark: u64,
-    /// The drive is in service, or on its way there.
+    /// Whether the drive is in service, or is being put into service.
     pub(super) is_chosen: Cell<bool>,
-    /// It is a LUN, and this server has taken it.
+    /// Whether the drive is a LUN that this server has reserved, or has found not to support reservations.
     pub(super) is_reserved: Cell<bool>,
 }
 
@@ -58,7 +58,7 @@ impl LocalDrive {
         Self::open_within(config, name, None).await
     }
 
-    /// As [`Self::open`]. If `directories` are given, a file has to lie under one of them.
+    /// As [`Self::open`]. If `directories` are given, a drive that is a file must lie under one of the directories.
     pub(crate) async fn open_within(
         config: &DriveConfig,
         name: String,
@@ -110,8 +110,9 @@ impl LocalDrive {
         matches!(*self.drive.health().borrow(), Health::Gone(_))
     }
 
-    /// Rejects a drive with the same label as one that is in service, is more recent, or was opened earlier. Each would
-    /// check commands against its own reservations, so a lease could rely on a copy that never sees the fence.
+    /// Rejects a drive if another drive with the same label is in service, has a newer write mark, or was opened earlier.
+    /// Each copy would check commands against its own reservations, so a lease could rely on a copy that never sees the
+    /// fence.
     ///
     /// # Errors
     /// The label is a duplicate. The error names both paths.
@@ -120,7 +121,7 @@ impl LocalDrive {
         let same = open
             .iter()
             .filter(|other| other.uuid() == self.uuid() && !other.is_gone());
-        // Of equal ones this returns the first.
+        // On a tie, `min_by_key` returns the first drive, which was opened earliest.
         let preferred = same
             .chain([self])
             .min_by_key(|drive| std::cmp::Reverse((drive.is_chosen.get(), drive.write_mark)));
@@ -135,7 +136,7 @@ impl LocalDrive {
         }
     }
 
-    /// Refuses a drive that has a label, and to which another program has written.
+    /// Refuses a labelled drive to which another program has written.
     pub(super) fn expect_no_foreign_data(&self) -> Result<(), LabelError> {
         self.foreign
             .get()
@@ -168,7 +169,7 @@ impl LocalDrive {
             );
         }
         if !force {
-            // A label that is half written would look like another program's data.
+            // Wait for a label write in flight: a half-written label would look like another program's data.
             let _guard = self.label_lock.lock().await;
             let known = self.label.borrow().clone();
             let free = match known {
@@ -196,7 +197,7 @@ impl LocalDrive {
     /// # Errors
     /// As for [`LocalDrive::check`], or the write fails.
     pub(crate) async fn label(&self, cluster: &Cluster, force: bool) -> anyhow::Result<Label> {
-        // An attempt that has timed out may still be writing.
+        // An earlier attempt that has timed out may still be writing.
         let _guard = self.label_lock.lock().await;
         let known = self.label.borrow().clone().ok();
         let found = ensure_label(&self.device(), known, cluster, self.given.label_class(), force)
@@ -214,7 +215,7 @@ impl LocalDrive {
     /// As for [`label::grow`].
     pub(super) async fn grow(&self, overwrite: Overwrite) -> Result<u32, LabelError> {
         let _guard = self.label_lock.lock().await;
-        // An earlier attempt may have failed halfway.
+        // Read the label again, because an earlier attempt may have failed halfway.
         let mut found = label::read(&self.device()).await?;
         label::grow(&self.device(), &mut found, overwrite).await?;
         let end_mib = found.label.chunks_end_mib;
@@ -222,7 +223,8 @@ impl LocalDrive {
         Ok(end_mib)
     }
 
-    /// Writes the drive ID and node ID to the label, unless both of its copies already have them. This also repairs it.
+    /// Writes the drive ID and node ID to the label, unless both copies of the label have them. This also repairs a bad
+    /// copy.
     ///
     /// # Errors
     /// The drive has no label, or the write fails.
@@ -247,10 +249,10 @@ impl LocalDrive {
         Ok(())
     }
 
-    /// Changes the label by `change`, and writes it if that makes a difference.
+    /// Applies `change` to the label, and writes the label if it has changed.
     ///
     /// # Errors
-    /// The drive has no label, or the write fails.
+    /// The drive has no label or holds another program's data, or the write fails.
     pub(crate) async fn change_label(&self, change: impl FnOnce(&mut Label)) -> anyhow::Result<()> {
         let context = || format!("drive {}", self.path.display());
         self.expect_no_foreign_data().with_context(context)?;
@@ -263,7 +265,7 @@ impl LocalDrive {
         }
         let device = self.device();
         let written = label::update(&device, &mut found, label).await;
-        // The next change must know which copy a failed write has left whole.
+        // Read the label again: the next change must know which copy the failed write has left intact.
         if written.is_err()
             && let Ok(read) = label::read(&device).await
         {
@@ -273,7 +275,7 @@ impl LocalDrive {
         written.with_context(context)
     }
 
-    /// Whether a change of the label is under way.
+    /// Whether a change of the label is in progress.
     pub(crate) fn is_label_changing(&self) -> bool {
         self.label_lock.try_lock().is_err()
     }
@@ -324,7 +326,8 @@ pub(super) async fn ensure_label(
                 LabelError::Overwritten(data)
             );
             tracing::warn!(uuid = %found.label.drive_uuid, %data, "overwriting foreign data because of --force");
-            // The other program may have overwritten chunks too. An outdated drive is scrubbed.
+            // The other program may have overwritten chunks too. A write mark of 0 makes the drive outdated, so it is
+            // scrubbed.
             write_mark::write(device, 0).await?;
             label::reclaim(device, &mut found).await?;
         }
@@ -334,7 +337,7 @@ pub(super) async fn ensure_label(
     Ok(label::format(device, &fresh, overwrite(force)).await?)
 }
 
-/// Returns what another program has written beside the label `found`.
+/// Returns the data that another program has written beside the label `found`, if there is any.
 pub(super) async fn foreign_data(device: &Device, found: &Found) -> Result<Option<ForeignData>, LabelError> {
     match label::expect_no_foreign_data(device, found).await {
         Err(LabelError::Overwritten(data)) => Ok(Some(data)),
@@ -342,7 +345,7 @@ pub(super) async fn foreign_data(device: &Device, found: &Found) -> Result<Optio
     }
 }
 
-/// Returns the meaning of `--force`.
+/// Converts `--force` to an `Overwrite`.
 pub(super) fn overwrite(force: bool) -> Overwrite {
     if force {
         Overwrite::Forced
@@ -362,7 +365,7 @@ fn new_label(cluster: &Cluster, class: DriveClass, bytes: u64) -> Result<Label, 
 }
 
 /// The drive's name in metrics: its short name, or its full path if one of the `others` has the same short name. Two
-/// drives of one name would share a time series, and the healthy one would hide the missing one.
+/// drives of one name would share a time series, and a healthy drive would hide a missing drive.
 pub(crate) fn metric_name<'a>(path: &Path, mut others: impl Iterator<Item = &'a Path>) -> String {
     let short = short_name(path);
     if others.any(|other| other != path && short_name(other) == short) {
@@ -391,8 +394,8 @@ pub(crate) fn short_name(path: &Path) -> String {
 pub(crate) fn cluster_name(node: &str, drive: &str) -> String {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     let drive: Vec<char> = drive.chars().map(|c| if allowed(c) { c } else { '-' }).collect();
-    // Keep the end of the name, which is the part that differs between drives.
-    // A node name of more than 32 bytes lengthens the result instead, up to the 128 bytes of a name.
+    // Keep the end of the drive's name, which is the part that differs between drives. A node name of more than 32 bytes
+    // does not shorten that part but lengthens the result, up to the limit of 128 bytes for a name.
     let length_max = DRIVE_NAME_BYTES_MAX - (node.len().min(32) + "-".len() + "-99".len());
     let node = &node[..node.floor_char_boundary(96)];
     let end: String = drive[drive.len().saturating_sub(length_max)..].iter().collect();

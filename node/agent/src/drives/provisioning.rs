@@ -30,29 +30,29 @@ use super::{external, persisted_drives};
 use crate::control::{ControlPlane, LEADER_TIMEOUT};
 use crate::data::DataThreadState;
 
-/// Reservation registrants that a local drive supports: many more than a cluster has agents.
+/// The number of reservation registrants that a local drive supports: many more than a cluster has agents.
 const REGISTRANTS_MAX: u32 = 1000;
 
-/// How long a node of a cluster waits for its drives at startup. A drive that opens later goes into service then.
+/// How long a cluster member waits for its drives at startup. A drive that opens later goes into service when it opens.
 const STARTUP_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long `weft drive add` waits for a drive to open, and again for its label to be written. Other admin requests are
 /// queued meanwhile.
 const ADD_OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long `weft init` and `weft join` wait for each drive's check, and again for its label. A guess, which leaves an
-/// HDD the time to spin up.
+/// How long `weft init` and `weft join` wait for each drive's check, and again for its label to be written. Guessed, with
+/// time for an HDD to spin up.
 const JOIN_DRIVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval between attempts to open a drive that is missing or locked. A killed agent keeps its lock until the drive
-/// completes its last operation.
+/// completes the agent's last operation.
 const OPEN_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long `weft drive add` waits for an agent that is starting.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long a drive of another node waits for that node to release it, or to be declared down, before it is refused.
+/// How long adding another node's drive waits for that node to release the drive or be declared down, before it fails.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -65,9 +65,9 @@ struct AddedDrive {
 }
 
 impl ControlPlane {
-    /// Opens and locks the configured drives and those added with `weft drive add`. A drive that cannot be opened is an
-    /// error while the node is in no cluster. After that it is only logged, because the server's other drives have to
-    /// serve.
+    /// Opens and locks the configured drives and the drives added with `weft drive add`. A drive that cannot be opened is
+    /// an error while the node is in no cluster. A member only logs the failure, because the server's other drives have
+    /// to serve.
     pub(crate) async fn open_drives(&self) -> anyhow::Result<()> {
         let mut configs = self.config.drives.clone();
         let state_file = self.data_dir.join(persisted_drives::FILE);
@@ -205,8 +205,8 @@ impl ControlPlane {
             end_mib: label.chunks_end_mib,
             registrants_max: REGISTRANTS_MAX,
         };
-        // The new drive ID is written to the label when the drive goes into service, because that step still needs the
-        // previous ID.
+        // The new drive ID is written to the label only when the drive goes into service, because that step still needs
+        // the previous ID.
         let (drive, name) = add_drive(client, new).await?;
         Ok(AddedDrive { drive, name, bytes })
     }
@@ -243,7 +243,7 @@ impl ControlPlane {
         }
         let AddedDrive { drive, name, bytes } = match source {
             add_drive_request::Source::Path(path) => {
-                // A replacement at a configured path gets the settings that the next start would give it.
+                // A replacement drive at a configured path gets the settings that the agent's next start would give it.
                 let configured = self
                     .config
                     .drives
@@ -290,13 +290,14 @@ impl ControlPlane {
         })
     }
 
-    /// The directories to which a path from a request is confined, if it is that of a file. `None` allows any.
+    /// Returns the directories under which `path`, taken from a request, must lie if it is a file. `None` allows any
+    /// directory.
     pub(super) fn directories_for(&self, path: &Path, map: &ClusterMap) -> Option<Vec<PathBuf>> {
         let is_configured = self.config.drives.iter().any(|drive| drive.path == path);
         (map.security.phase != Phase::Open && !is_configured).then(|| self.config.drive_directories.clone())
     }
 
-    /// Extends the drive at `source` if it is in service. Returns it if it has grown.
+    /// Extends the drive at `source` if it is in service. Returns the drive if it has grown.
     async fn grow_in_service(
         &self,
         map: &ClusterMap,
@@ -318,7 +319,7 @@ impl ControlPlane {
                 add_drive_request::Source::ThirdParty(_) => external,
             };
             let Some(id) = id else { return Ok(None) };
-            // In a task of its own, so that a timeout does not interrupt the change of the label.
+            // Use a separate task, so that a timeout does not interrupt the change of the label.
             let growing = tokio::task::spawn_local(async move {
                 let has_grown = data_plane.drives().grow_on_request(id, overwrite(force)).await?;
                 let drive = data_plane.map().drives.get(&id).cloned();
@@ -334,7 +335,7 @@ impl ControlPlane {
         }))
     }
 
-    /// Opens a local drive, labels it and puts it into service. Closes it again if the cluster rejects it.
+    /// Opens a local drive, labels it and puts it into service. Closes the drive again if that fails.
     async fn add_local_drive(
         &self,
         client: &MetadataClient,
@@ -346,7 +347,8 @@ impl ControlPlane {
     ) -> anyhow::Result<AddedDrive> {
         let path = config.path.clone();
         ensure!(path.is_absolute(), "{} is not an absolute path", path.display());
-        // A data plane that starts takes all open drives into service, and would take this one before it is persisted.
+        // Wait for the data plane: its start puts all open drives into service, and would take this drive before it is
+        // persisted.
         let has_started = self.data.call(async |state| {
             let started = async {
                 while state.data_plane.borrow().is_none() {
@@ -394,7 +396,7 @@ impl ControlPlane {
                     "drive {} is already in service, and has not grown",
                     config.path.display()
                 );
-                // A drive that had no label at startup is still open, and locked by this agent. Close it first.
+                // A drive that had no label at startup is still open, and locked by this agent. Close that drive first.
                 state
                     .drives
                     .borrow_mut()
@@ -412,7 +414,7 @@ impl ControlPlane {
         let added = self
             .label_drive(client, cluster, node, path.clone(), force, ADD_OPEN_TIMEOUT)
             .await?;
-        // Persist the drive before it serves, or it could be missing after the next restart.
+        // Persist the drive's path before the drive serves, or the drive could be missing after the next restart.
         let state_file = self.data_dir.join(persisted_drives::FILE);
         let was_listed = persisted_drives::read(&state_file)?
             .iter()
@@ -463,8 +465,8 @@ pub(super) async fn open_and_check(
     finish_within(timeout, &path, "open", open).await
 }
 
-/// Labels a drive that is being added. Fails if that takes longer than `timeout`. The writes then go on, and the drive
-/// stays locked until they end.
+/// Labels a drive that is being added. Fails if that takes longer than `timeout`. The writes then continue, and the drive
+/// stays locked until they complete.
 pub(super) async fn label_within(
     drive: Rc<LocalDrive>,
     cluster: Cluster,
@@ -476,7 +478,7 @@ pub(super) async fn label_within(
     finish_within(timeout, &path, "write its label", label).await
 }
 
-/// Runs `work` in a task of its own, so that a timeout does not cancel I/O that the drive still has in flight.
+/// Runs `work` in a separate task, so that a timeout does not cancel I/O that the drive still has in flight.
 async fn finish_within<T: 'static>(
     timeout: Duration,
     path: &Path,
@@ -492,8 +494,9 @@ async fn finish_within<T: 'static>(
     })??
 }
 
-/// Opens a drive, retrying while it is missing or locked. Puts it into service if the data plane is running; otherwise
-/// the data plane does so when it starts. `listed_in` is the file of persisted drives, if that names it.
+/// Opens a drive, retrying while it is missing or locked. Puts the drive into service if the data plane is running;
+/// otherwise the data plane does so when it starts. `listed_in` is the file of persisted drives, if the drive is listed
+/// there.
 async fn open_with_retry(
     state: Rc<DataThreadState>,
     config: DriveConfig,
@@ -511,7 +514,7 @@ async fn open_with_retry(
     let drive = loop {
         match LocalDrive::open(&config, name.clone()).await {
             Ok(drive) => break drive,
-            // `weft drive add` has opened it meanwhile.
+            // `weft drive add` has opened the drive meanwhile.
             Err(_) if is_open() => return,
             Err(error) => {
                 let is_transient = match error.downcast_ref() {
@@ -532,7 +535,7 @@ async fn open_with_retry(
             }
         }
     };
-    // The path is dropped from the list when its drive turns up on another server.
+    // List the path again: it has been dropped from the file if the drive appeared on another server meanwhile.
     if let Some(file) = listed_in.filter(|_| is_reported)
         && let Ok(Err(error)) =
             tokio::task::spawn_blocking(move || persisted_drives::add(&file, config)).await
@@ -546,8 +549,8 @@ async fn open_with_retry(
     }
 }
 
-/// Adds a drive to the cluster, or finds it if it was added before a crash. Returns its ID and name. The name gets a
-/// numeric suffix if another drive has it, such as the failed drive that this one replaces.
+/// Adds a drive to the cluster, or finds the drive if it was added before a crash. Returns the drive's ID and name. The
+/// name gets a numeric suffix if it is taken, for example by the failed drive that the new drive replaces.
 async fn add_drive(client: &MetadataClient, mut new: NewDrive) -> anyhow::Result<(DriveId, String)> {
     let client = client.clone().with_deadline(LEADER_TIMEOUT);
     let name = new.name.clone();
@@ -569,7 +572,7 @@ async fn add_drive(client: &MetadataClient, mut new: NewDrive) -> anyhow::Result
     Ok((drive, name))
 }
 
-/// Checks that the cluster map has the drive at `home`, or that it may move there, and returns its name.
+/// Checks that the cluster map has the drive at `home`, or that the drive may move there. Returns the drive's name.
 async fn expect_home(client: &MetadataClient, drive: DriveId, home: &DriveHome) -> anyhow::Result<String> {
     let deadline = tokio::time::Instant::now() + RELEASE_TIMEOUT;
     loop {
