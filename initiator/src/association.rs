@@ -1,7 +1,7 @@
-//! The queues of one controller, which live and die together, and the tasks that keep them.
+//! The host's side of an association: all queues of one controller, and the tasks for Keep Alives and asynchronous events.
 //!
-//! An association ends with the first of its connections, with a keep alive that goes unanswered, or when its owner
-//! lets go of it. Nothing here keeps it alive but its owner.
+//! An association ends when any of its connections ends, when a Keep Alive fails or times out, or when its owner drops it.
+//! The tasks hold only weak references, so only the owner keeps the association alive.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -21,10 +21,10 @@ use crate::dial::{Link, RdmaRoute, connect_tcp};
 use crate::options::ConnectOptions;
 use crate::qpair::{CloseReason, Command, Payload};
 
-/// Events remembered per listener. More different ones than a controller can mean; the rest is dropped.
+/// Most pending events per listener; further events are dropped. A controller has fewer distinct events to report.
 const EVENTS_MAX: usize = 64;
 
-/// What carries a queue pair.
+/// The transport that carries a queue pair.
 pub(crate) enum Way {
     Stream(Stream),
     Rdma(RdmaRoute),
@@ -34,15 +34,15 @@ pub(crate) enum Way {
 #[derive(Debug)]
 pub(crate) struct Association {
     connections: RefCell<Vec<Rc<Connection>>>,
-    /// Set from the first queue to the end, if the association has a dialer.
+    /// The dialer's link, if the association has a dialer. It is set from the first queue until the association ends.
     link: RefCell<Option<Rc<dyn Link>>>,
-    /// Why it has ended, for those who ask with every command; `watch` is for those who wait for it.
+    /// Why the association has ended. This copy is cheap to check for every command; `watch` serves callers that wait.
     closed: Cell<Option<CloseReason>>,
     watch: watch::Sender<Option<CloseReason>>,
     listeners: RefCell<Vec<Weak<Listener>>>,
-    /// This side has asked the controller to shut down: however it ends now, it was disconnected.
+    /// The host has requested a shutdown. However the association ends from now on, the reason is `Disconnected`.
     ending: Cell<bool>,
-    /// To the controller, every command is as good as a Keep Alive.
+    /// The controller restarts its keep-alive timer for every command, not only for a Keep Alive.
     traffic_based: Cell<bool>,
 }
 
@@ -59,7 +59,7 @@ impl Association {
         })
     }
 
-    /// Opens the way for the next queue pair. Queues are opened one after the other.
+    /// Opens the transport for the next queue pair. The caller opens one queue at a time.
     pub(crate) async fn open_way(&self, options: &ConnectOptions) -> io::Result<Way> {
         if let Some(fabric) = &options.rdma {
             return Ok(Way::Rdma(RdmaRoute {
@@ -89,7 +89,8 @@ impl Association {
         self.link.borrow().clone()
     }
 
-    /// Makes `connection` part of it. One that comes after the end ends at once: nobody would do it later.
+    /// Adds `connection` to the association. If the association has already ended, the connection is closed at once, because
+    /// nothing would close it later.
     pub(crate) fn add(self: &Rc<Self>, connection: Rc<Connection>) {
         if let Some(reason) = self.closed() {
             connection.close(reason);
@@ -104,14 +105,14 @@ impl Association {
                 Ok(reason) => reason.unwrap_or(CloseReason::PeerClosed),
                 Err(_) => CloseReason::Disconnected,
             };
-            // A controller that shuts down closes its I/O queues before it reports that it has.
+            // A controller that shuts down closes its I/O queues before it reports that the shutdown is complete.
             if let Some(association) = association.upgrade().filter(|own| is_admin || !own.ending.get()) {
                 association.close(reason);
             }
         });
     }
 
-    /// Ends every connection. Only the first reason counts.
+    /// Closes every connection. Only the reason of the first call is recorded.
     pub(crate) fn close(&self, reason: CloseReason) {
         let reason = if self.ending.get() {
             CloseReason::Disconnected
@@ -124,7 +125,7 @@ impl Association {
         self.closed.set(Some(reason));
         self.link.take();
         self.watch.send_replace(Some(reason));
-        // A TermReq is on its way on the connection that met the error, and on no other: those are cut off.
+        // Only the connection that had the protocol error sends a TermReq. The other connections are aborted.
         let others = match reason {
             CloseReason::Protocol(_) => CloseReason::GivenUp,
             reason => reason,
@@ -139,7 +140,7 @@ impl Association {
         }
     }
 
-    /// An orderly end has begun.
+    /// Records that an orderly shutdown has started.
     pub(crate) fn set_ending(&self) {
         self.ending.set(true);
     }
@@ -152,7 +153,7 @@ impl Association {
         self.watch.subscribe()
     }
 
-    /// Events from now on.
+    /// Returns a listener for the asynchronous events from now on.
     pub(crate) fn events(&self) -> Events {
         let listener = Rc::new(Listener::default());
         if self.closed().is_some() {
@@ -165,13 +166,13 @@ impl Association {
         Events(listener)
     }
 
-    /// Every command is as good as a Keep Alive from now on (Traffic Based Keep Alive Support, TBKAS).
+    /// Lets every command count as a Keep Alive from now on (Traffic Based Keep Alive Support, TBKAS).
     pub(crate) fn set_traffic_based(&self) {
         self.traffic_based.set(true);
     }
 
-    /// When the youngest command was sent that is known to have kept the association alive, if there is any but Keep
-    /// Alives.
+    /// Returns when the newest of the completed commands was sent. `None` without TBKAS, where only Keep Alives restart the
+    /// controller's timer.
     fn kept_alive(&self) -> Option<Instant> {
         if !self.traffic_based.get() {
             return None;
@@ -183,9 +184,9 @@ impl Association {
             .max()
     }
 
-    /// Sends a Keep Alive when half of `kato` has passed since the last one, or the last command that was as good, was
-    /// sent; and ends the association when one is not answered within `kato`. So something is sent every half of it,
-    /// and what is concluded from silence, here and there, does not depend on which it was.
+    /// Spawns the task that sends a Keep Alive half of `kato` after the last command that counts as a Keep Alive was sent.
+    /// The task ends the association if a Keep Alive does not complete within `kato`. So the host sends some command every
+    /// half of `kato`, and both sides can draw the same conclusions from silence with or without TBKAS.
     pub(crate) fn keep_alive(self: &Rc<Self>, admin: Rc<Connection>, kato: Duration) {
         let association = Rc::downgrade(self);
         let mut sent = Instant::now();
@@ -229,7 +230,7 @@ impl Association {
                     expires: false,
                     ..Command::new(submit::async_event_request(), Payload::None)
                 };
-                // Without an answer the association has ended; a controller that refuses has no events to tell.
+                // Without a completion, the association has ended. A controller that fails the request reports no events.
                 let Ok(completion) = admin.submit(command).await else {
                     return;
                 };
@@ -268,7 +269,7 @@ struct ListenerState {
 }
 
 impl Listener {
-    /// An event says that something changed, so one that is pending already says it all.
+    /// Queues `event` unless an equal event is pending. A duplicate would tell the listener nothing new.
     fn push(&self, event: AsyncEvent) {
         let state = &mut *self.0.borrow_mut();
         if !state.pending.contains(&event) && state.pending.len() < EVENTS_MAX {
@@ -288,13 +289,13 @@ impl Listener {
     }
 }
 
-/// A controller's asynchronous events. Whoever acts on one reads its log page, or the controller will not send
-/// another of its type.
+/// A controller's asynchronous events. The caller that handles an event must read its log page, or the controller sends no
+/// further event of that type.
 #[derive(Debug)]
 pub struct Events(Rc<Listener>);
 
 impl Events {
-    /// The next event, or `None` when the association has ended.
+    /// Returns the next event, or `None` when the association has ended.
     pub async fn next(&mut self) -> Option<AsyncEvent> {
         poll_fn(|cx| {
             let state = &mut *self.0.0.borrow_mut();
@@ -344,7 +345,7 @@ mod tests {
             let connection = Connection::spawn(stream.into(), options);
             association.add(connection.clone());
             assert_eq!(connection.closed(), Some(CloseReason::KeepAliveTimeout));
-            // Its socket goes with it: read to the end, or reset.
+            // The socket is closed too: the peer reads to the end of the stream, or sees a reset.
             let _ = peer.read_to_end(&mut Vec::new()).await;
         });
     }

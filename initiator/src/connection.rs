@@ -1,8 +1,8 @@
 //! One connection: a queue pair with its byte stream or its RDMA endpoint.
 //!
-//! One task drives both directions. Commands that are submitted in one turn of the runtime leave with one vectored
-//! write, and everything that a read of the socket brought is parsed before anybody is woken. The task ends with the
-//! connection; there is no other owner of the socket.
+//! One task drives both directions. Commands that are submitted in one event-loop iteration are sent with one vectored
+//! write, and all bytes that a read of the socket returns are parsed before any caller is woken. The task is the only owner
+//! of the socket, and ends with the connection.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -24,13 +24,13 @@ use crate::qpair::commands::Commands;
 use crate::qpair::rdma::RdmaWire;
 use crate::qpair::{CloseReason, Command, CommandError, Completion, HostQueue, QueueOptions};
 
-/// How a command ended.
+/// The completion of a command, or the reason why it has none.
 pub(crate) type Outcome = Result<Completion, CommandError>;
 
-/// The future of a command.
+/// The future of a command's outcome.
 pub(crate) type Answer = reply::Answer<Outcome>;
 
-/// Reads of the socket in one turn of the task, so that other tasks get theirs. A guess.
+/// Most reads of the socket in one poll of the task, so that other tasks get to run. A guess.
 const READS_PER_TURN: usize = 8;
 
 #[expect(
@@ -42,7 +42,7 @@ enum Queue {
     Rdma(Box<Commands<Reply<Outcome>, RdmaWire>>),
 }
 
-/// Evaluates `$body` with the commands of a [`Queue`], whichever its transport is.
+/// Evaluates `$body` with the commands of a [`Queue`], for either transport.
 macro_rules! with_commands {
     ($queue:expr, |$commands:ident| $body:expr) => {
         match $queue {
@@ -61,7 +61,7 @@ impl Queue {
         with_commands!(self, |commands| commands.outstanding())
     }
 
-    /// Hands out what is finished. Wakers only schedule, so nobody comes back to the queue from here.
+    /// Delivers the outcomes of finished commands. Wakers only schedule tasks, so no caller re-enters the queue from here.
     fn deliver(&mut self) {
         with_commands!(self, |commands| {
             while let Some((reply, outcome)) = commands.poll_completion() {
@@ -71,12 +71,12 @@ impl Queue {
     }
 }
 
-/// A live connection, shared by whoever submits commands on it and by its task.
+/// A connection, shared by the callers that submit commands and by the task that drives it.
 pub(crate) struct Connection {
     queue: RefCell<Queue>,
-    /// Of the driving task, while it waits.
+    /// The waker of the driving task, while that task waits.
     waker: Cell<Option<Waker>>,
-    /// [`Command::is_urgent`] of the last command.
+    /// [`Command::is_urgent`] of the last command that was submitted.
     is_urgent: Cell<bool>,
     closed: watch::Sender<Option<CloseReason>>,
 }
@@ -91,7 +91,7 @@ impl std::fmt::Debug for Connection {
 }
 
 impl Connection {
-    /// Drives `stream` until it ends. Commands may be submitted at once; they leave after the ICResp.
+    /// Spawns the task that drives `stream` until it ends. Commands may be submitted at once, and are sent after the ICResp.
     pub(crate) fn spawn(stream: Stream, options: QueueOptions) -> Rc<Self> {
         let connection = Self::new(Queue::Tcp(HostQueue::new(options)));
         tokio::task::spawn_local(drive(connection.clone(), stream));
@@ -114,12 +114,12 @@ impl Connection {
         })
     }
 
-    /// Starts a command. On a connection that has ended it answers at once, as not sent.
+    /// Submits a command. If the connection has ended, the command fails at once as not sent.
     pub(crate) fn submit(&self, command: Command) -> Answer {
         self.submit_at(command, Instant::now())
     }
 
-    /// The same for a caller who knows the time.
+    /// Like `submit`, for a caller that already has the current time.
     pub(crate) fn submit_at(&self, command: Command, now: Instant) -> Answer {
         let (reply, answer) = reply::channel(Err(CommandError::Lost));
         let mut queue = self.queue.borrow_mut();
@@ -134,7 +134,7 @@ impl Connection {
         answer
     }
 
-    /// Starts a fused pair.
+    /// Submits a fused pair.
     pub(crate) fn submit_pair(&self, first: Command, second: Command) -> [Answer; 2] {
         let [(one, first_answer), (other, second_answer)] =
             [(); 2].map(|()| reply::channel(Err(CommandError::Lost)));
@@ -147,7 +147,7 @@ impl Connection {
         [first_answer, second_answer]
     }
 
-    /// Ends the connection. Commands without an answer are lost.
+    /// Ends the connection. Commands that have not completed fail.
     pub(crate) fn close(&self, reason: CloseReason) {
         let mut queue = self.queue.borrow_mut();
         with_commands!(&mut *queue, |commands| commands.handle_closed(reason));
@@ -156,22 +156,22 @@ impl Connection {
         self.wake();
     }
 
-    /// Why it ended, once it has.
+    /// Returns a receiver that gets the reason when the connection ends.
     pub(crate) fn watch_closed(&self) -> watch::Receiver<Option<CloseReason>> {
         self.closed.subscribe()
     }
 
-    /// Why it ended, if it has.
+    /// Returns why the connection ended, or `None` while it is open.
     pub(crate) fn closed(&self) -> Option<CloseReason> {
         self.queue.borrow().closed()
     }
 
-    /// Commands without an answer.
+    /// Returns the number of commands that have not completed.
     pub(crate) fn outstanding(&self) -> usize {
         self.queue.borrow().outstanding()
     }
 
-    /// When the youngest of the commands was started that have been answered.
+    /// Returns when the newest of the completed commands was submitted.
     pub(crate) fn answered(&self) -> Option<Instant> {
         with_commands!(&*self.queue.borrow(), |commands| commands.answered())
     }
@@ -182,7 +182,8 @@ impl Connection {
         }
     }
 
-    /// Ends a turn of the task, in which the transport has moved what it could. Ready when the connection has ended.
+    /// Finishes one poll of the task, after the transport has sent and received what it could: checks the timer and delivers
+    /// outcomes. Ready when the connection has ended.
     fn end_turn(&self, cx: &mut Context<'_>, timer: &mut Timer, has_more: bool) -> Poll<()> {
         let queue = &mut *self.queue.borrow_mut();
         if queue.closed().is_none() {
@@ -228,18 +229,18 @@ async fn drive(connection: Rc<Connection>, stream: Stream) {
     let turn = |cx: &mut Context<'_>| {
         let mut has_more = false;
         if let Queue::Tcp(queue) = &mut *connection.queue.borrow_mut() {
-            // What was submitted goes out before anything else is done.
+            // Send the submitted commands first.
             socket.write(cx, queue);
             has_more = socket.read(cx, queue);
             socket.write(cx, queue);
             if queue.closed().is_none() {
                 queue.0.wire.hand_over(cx, &mut socket.stream);
             }
-            // Probably the one host of this thread waits for just this answer.
+            // The only host that this thread serves is probably waiting for exactly this completion, so busy-poll for it.
             socket.look_is_due = connection.is_urgent.get() && queue.outstanding() == 1 && serves_one();
         }
         if socket.look_is_due {
-            // After the next look at the event queue.
+            // Has this task polled again after the next poll of the event queue.
             let _ = pin!(yield_now()).poll(cx);
         }
         connection.end_turn(cx, &mut timer, has_more)
@@ -247,25 +248,25 @@ async fn drive(connection: Rc<Connection>, stream: Stream) {
     poll_fn(turn).await;
     let is_orderly = matches!(
         connection.closed(),
-        // Nobody waits for anything, or a TermReq is on its way to the controller.
+        // No caller waits for a command, or a TermReq is on its way to the controller.
         Some(CloseReason::Disconnected | CloseReason::Protocol(_))
     );
     if !is_orderly {
-        // Its commands may be sent again elsewhere: no layer may go on delivering them.
+        // The connection's commands may be retried on another path, so no layer may go on delivering them.
         socket.stream.abort();
     }
 }
 
-/// The stream of the task that drives it.
+/// The byte stream of a connection, owned by the driving task.
 struct Socket {
     stream: LendingStream,
-    /// The next read does not wait for the event queue to say that there is something.
+    /// The next read tries the socket without waiting for the event queue to report it as readable.
     look_is_due: bool,
 }
 
 impl Socket {
-    /// Writes until there is nothing left or the socket is full. After the end, what is left (a TermReq) is
-    /// offered once.
+    /// Writes until the transmit queue is empty or the socket is full. If the connection has ended, it makes one attempt to
+    /// send the remaining bytes (a TermReq).
     fn write(&mut self, cx: &mut Context<'_>, queue: &mut HostQueue<Reply<Outcome>>) {
         let is_open = queue.closed().is_none();
         self.stream.note_outstanding(queue.outstanding());
@@ -281,7 +282,7 @@ impl Socket {
         }
     }
 
-    /// Reads and parses what has come. Answers whether there may be more.
+    /// Reads and parses the bytes that have arrived. Returns whether the socket may have more.
     fn read(&mut self, cx: &mut Context<'_>, queue: &mut HostQueue<Reply<Outcome>>) -> bool {
         for _ in 0..READS_PER_TURN {
             if queue.closed().is_some() {
@@ -303,7 +304,7 @@ impl Socket {
         true
     }
 
-    /// Receives what has come; `false` at the end of the stream.
+    /// Receives the bytes that have arrived. Returns `false` at the end of the stream.
     fn poll_receive(
         &mut self,
         cx: &mut Context<'_>,
@@ -322,8 +323,8 @@ impl Socket {
     }
 }
 
-/// Ends a connection whose command has expired. It is armed while commands are in flight and looks again when it fires,
-/// rather than being moved for every command; an idle connection has none.
+/// Ends a connection when one of its commands times out. The timer is not reset for every command: it is armed while
+/// commands are in flight, and checks the deadlines when it fires. An idle connection does not arm it again.
 struct Timer {
     sleep: Pin<Box<Sleep>>,
     is_armed: bool,

@@ -1,7 +1,8 @@
-//! A controller, as a host holds it: made by Connect, enabled, identified, kept alive.
+//! The host's handle to a controller that has been connected, enabled and identified, and that is kept alive.
 //!
-//! It lives until its association ends, which [`Controller::closed`] tells, or until the last handle of it and of its
-//! namespaces is dropped. It never reconnects: [`crate::RemoteDrive`] and [`crate::Multipath`] make a new one.
+//! A controller lives until its association ends, which [`Controller::closed`] reports, or until the last handle to it and
+//! to its namespaces is dropped. It never reconnects: [`crate::RemoteDrive`] and [`crate::Multipath`] connect a new
+//! controller.
 //!
 //! NVM Express Base Specification 2.0, "Controller Initialization" (message-based) and "Fabrics Command Set".
 
@@ -30,41 +31,41 @@ use crate::namespace::Namespace;
 use crate::options::{AdminError, ConnectError, ConnectOptions};
 use crate::qpair::{CloseReason, Command, CommandError, Completion, Payload};
 
-/// Longest log page that is read: a bound on what a controller can make us fetch.
+/// Longest ANA log page that the host reads. It bounds how much a controller can make the host fetch.
 const LOG_BYTES_MAX: u32 = 4 << 20;
 
-/// What a controller said of itself.
+/// The capabilities and limits that a controller has reported.
 #[derive(Clone, Debug)]
 pub struct ControllerInfo {
     /// Longest transfer of one command, in bytes: MDTS, at most `TRANSFER_BYTES_MAX`.
     pub transfer_bytes_max: u32,
     /// Whether a completed write can be lost with power.
     pub volatile_write_cache: bool,
-    /// Whether namespaces have access states on this controller.
+    /// Whether the controller reports ANA states for its namespaces.
     pub ana: bool,
-    /// Whether it takes Write Zeroes.
+    /// Whether the controller supports Write Zeroes.
     pub write_zeroes: bool,
-    /// Whether it takes Dataset Management.
+    /// Whether the controller supports Dataset Management.
     pub dataset_management: bool,
-    /// Whether it takes reservations.
+    /// Whether the controller supports reservations.
     pub reservations: bool,
-    /// Whether it takes fused Compare and Write.
+    /// Whether the controller supports fused Compare and Write.
     pub compare_and_write: bool,
-    /// Whether it takes Copy.
+    /// Whether the controller supports Copy.
     pub copy: bool,
     /// Most in-capsule data of an I/O command, in bytes.
     pub capsule_bytes_max: u32,
-    /// Most ranges of one Dataset Management.
+    /// Most ranges in one Dataset Management command.
     pub dsm_ranges_max: u16,
-    /// Most blocks of one range of a Dataset Management.
+    /// Most blocks in one range of a Dataset Management command.
     pub dsm_range_blocks_max: u32,
-    /// How long after the association was lost its commands may still begin (Command Quiesce Time).
+    /// Command Quiesce Time: how long after the loss of an association the controller may still start its commands.
     pub command_quiesce: Duration,
-    /// I/O queues granted.
+    /// The number of I/O queues that the controller has granted.
     pub io_queues: u16,
-    /// Whether one of them carries only reservation commands.
+    /// Whether one of the I/O queues carries only reservation commands.
     pub reservation_queue: bool,
-    /// Commands outstanding per I/O queue.
+    /// Most outstanding commands per I/O queue.
     pub queue_depth: u16,
 }
 
@@ -74,7 +75,7 @@ pub struct Controller {
     options: ConnectOptions,
     admin: Rc<Connection>,
     io: Vec<Rc<Connection>>,
-    /// The I/O queue for reservation commands, if they have their own. It is not in `io`.
+    /// The I/O queue for reservation commands, if they have a queue of their own. It is not in `io`.
     reservations: Option<Rc<Connection>>,
     next_io: Cell<usize>,
     association: Rc<Association>,
@@ -94,26 +95,26 @@ impl Controller {
     /// Connects, enables the controller and opens its I/O queues. Runs on a `LocalRuntime`.
     ///
     /// # Errors
-    /// [`ConnectError`]; nothing is left behind.
+    /// [`ConnectError`]. No connection is left open.
     pub async fn connect(options: ConnectOptions) -> Result<Rc<Self>, ConnectError> {
         let result = authenticate::connect(options).await;
         metrics::connect_finished(result.is_ok());
         result.map(Rc::new)
     }
 
-    /// What the controller said of itself.
+    /// Returns the controller's capabilities and limits.
     #[must_use]
     pub fn info(&self) -> &ControllerInfo {
         &self.info
     }
 
-    /// How it was connected.
+    /// Returns the options with which the controller was connected.
     #[must_use]
     pub fn options(&self) -> &ConnectOptions {
         &self.options
     }
 
-    /// Why the association ended, if it has.
+    /// Returns why the association ended, or `None` while it lasts.
     #[must_use]
     pub fn closed_reason(&self) -> Option<CloseReason> {
         self.association.closed()
@@ -130,13 +131,14 @@ impl Controller {
         }
     }
 
-    /// I/O commands without an answer.
+    /// Returns the number of I/O commands that have not completed.
     #[must_use]
     pub fn outstanding(&self) -> usize {
         self.io_queues().map(|connection| connection.outstanding()).sum()
     }
 
-    /// Whether no I/O command has been lost. A connection fails its commands a moment before it ends the association.
+    /// Whether no I/O command has been lost. The queues are checked too, because a connection fails its commands a moment
+    /// before it ends the association.
     pub(crate) fn is_intact(&self) -> bool {
         self.closed_reason().is_none() && self.io_queues().all(|connection| connection.closed().is_none())
     }
@@ -159,7 +161,7 @@ impl Controller {
     /// Completes when no I/O is in flight any more, or the association has ended. The caller must submit no new I/O.
     pub async fn drained(&self) {
         const POLL_INTERVAL: Duration = Duration::from_millis(1);
-        // Twice in a row, because a long operation has no command in flight between two of its parts.
+        // Two idle polls in a row are needed, because a long operation has no command in flight between two of its parts.
         let mut idle_polls = 0;
         while idle_polls < 2 && self.closed_reason().is_none() {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -171,19 +173,19 @@ impl Controller {
         }
     }
 
-    /// Asynchronous events from now on.
+    /// Returns a listener for the asynchronous events from now on.
     #[must_use]
     pub fn events(&self) -> Events {
         self.association.events()
     }
 
-    /// Ends the association without a word, as a lost network would. Commands in flight are lost.
+    /// Ends the association without a shutdown, as a network failure would. Commands in flight are lost.
     pub fn abandon(&self, reason: CloseReason) {
         self.association.close(reason);
     }
 
-    /// Shuts the controller down in order (CC.SHN) and ends the association. Commands in flight are finished by the
-    /// controller or lost. Never longer than the connect timeout.
+    /// Performs an orderly shutdown of the controller (CC.SHN) and ends the association. Commands in flight are completed by
+    /// the controller or lost. Takes at most the connect timeout.
     pub async fn disconnect(&self) {
         self.association.set_ending();
         let shutdown = async {
@@ -203,15 +205,15 @@ impl Controller {
                 tokio::time::sleep(establish::READY_POLL).await;
             }
         };
-        // Either way the association ends here; an orderly end only spares the controller a surprise.
+        // The association ends even if the shutdown fails. An orderly shutdown is only a courtesy to the controller.
         let _ = tokio::time::timeout(self.options.connect_timeout, shutdown).await;
         self.association.close(CloseReason::Disconnected);
     }
 
-    /// A namespace as a device. It keeps the controller alive.
+    /// Opens a namespace as a block device. The namespace keeps the controller alive.
     ///
     /// # Errors
-    /// If it is not there, or has a format this host does not take.
+    /// If the namespace does not exist, or has a format that this host does not support.
     pub async fn namespace(self: &Rc<Self>, nsid: u32) -> Result<Rc<Namespace>, AdminError> {
         let identity = self.identify_namespace(nsid).await?;
         let uuid = self.namespace_uuid(nsid).await?;
@@ -220,7 +222,7 @@ impl Controller {
         })
     }
 
-    /// Identify Namespace.
+    /// Sends Identify Namespace, and returns its data.
     ///
     /// # Errors
     /// [`AdminError`]
@@ -230,11 +232,11 @@ impl Controller {
         IdentifyNamespace::read_from_bytes(&data).map_err(|_| AdminError::Malformed { command: COMMAND })
     }
 
-    /// The namespace's UUID, or its NGUID where it has none; `None` where it has neither, or the controller does not know
-    /// the command.
+    /// Returns the namespace's UUID, or its NGUID if it has no UUID. Returns `None` if it has neither, or if the controller
+    /// does not support the command.
     ///
     /// # Errors
-    /// [`AdminError`]: nothing is known then, and the next answer may be an identifier.
+    /// [`AdminError`]: the identifier is unknown, and a later call may return one.
     pub async fn namespace_uuid(&self, nsid: u32) -> Result<Option<[u8; 16]>, AdminError> {
         const COMMAND: &str = "Identify Namespace Descriptors";
         match self.identify(COMMAND, Cns::NAMESPACE_DESCRIPTORS, nsid).await {
@@ -249,8 +251,8 @@ impl Controller {
         }
     }
 
-    /// Namespaces whose identity changed since this was last asked; `None` for more than the list holds. Clears the
-    /// event.
+    /// Returns the namespaces whose Identify data has changed since the last call, or `None` if the list has overflowed.
+    /// Clears the asynchronous event.
     ///
     /// # Errors
     /// [`AdminError`]
@@ -262,13 +264,13 @@ impl Controller {
         Ok((nsids.first() != Some(&NSID_ALL)).then_some(nsids))
     }
 
-    /// The ANA log page. Clears the event.
+    /// Reads the ANA log page, which clears the asynchronous event.
     ///
     /// # Errors
     /// [`AdminError`]
     pub async fn ana_log(&self) -> Result<AnaLog, AdminError> {
         const COMMAND: &str = "Get Log Page (ANA)";
-        // How long the page is follows from its own counts: read more until it is whole.
+        // The page's length follows from the counts in it, so read longer prefixes until the page is complete.
         let mut bytes = IDENTIFY_BYTES as u32;
         loop {
             let page = self.log_page(LogPageId::ANA, NSID_ALL, bytes).await?;
@@ -282,7 +284,7 @@ impl Controller {
         }
     }
 
-    /// Reads the first `bytes` of a log page, in as many commands as the controller's transfer size asks for.
+    /// Reads the first `bytes` of a log page, in as many commands as the controller's transfer size requires.
     ///
     /// # Errors
     /// [`AdminError`]
@@ -307,7 +309,7 @@ impl Controller {
         Ok(page.freeze())
     }
 
-    /// An Identify, whole.
+    /// Sends an Identify command, and checks that its data has the full length.
     async fn identify(&self, command: &'static str, cns: Cns, nsid: u32) -> Result<Bytes, AdminError> {
         let payload = Payload::In(IDENTIFY_BYTES as u32);
         let data = self
@@ -321,7 +323,7 @@ impl Controller {
         }
     }
 
-    /// Any Admin command; answers it if it succeeded.
+    /// Sends any admin command, and returns its completion if it succeeded.
     ///
     /// # Errors
     /// [`AdminError`]
@@ -334,7 +336,7 @@ impl Controller {
         answered(command, self.admin.submit(Command::new(sqe, payload)).await)
     }
 
-    /// Starts a reservation command, on their own queue if there is one.
+    /// Submits a reservation command, on the reservation queue if there is one.
     pub(crate) fn submit_reservation(&self, command: Command) -> Answer {
         match &self.reservations {
             Some(connection) => connection.submit(command),
@@ -342,12 +344,12 @@ impl Controller {
         }
     }
 
-    /// Starts an I/O command on the next queue.
+    /// Submits an I/O command on the next queue, round robin.
     pub(crate) fn submit_io(&self, command: Command, now: Instant) -> Answer {
         self.next_queue().submit_at(command, now)
     }
 
-    /// Starts a fused pair on the next queue.
+    /// Submits a fused pair on the next queue.
     pub(crate) fn submit_pair(&self, first: Command, second: Command) -> [Answer; 2] {
         self.next_queue().submit_pair(first, second)
     }
@@ -356,7 +358,7 @@ impl Controller {
     fn next_queue(&self) -> &Connection {
         let index = self.next_io.get();
         self.next_io.set((index + 1) % self.io.len().max(1));
-        // A discovery controller has no I/O queue: its admin queue refuses the opcode.
+        // A discovery controller has no I/O queue. The command goes to its admin queue, which refuses the opcode.
         self.io.get(index).unwrap_or(&self.admin)
     }
 }

@@ -1,18 +1,18 @@
-//! A namespace over several paths, as a host without any knowledge of Weft has it.
+//! A block device that reaches one namespace over several paths. It uses standard NVMe only, and nothing specific to Weft.
 //!
-//! Commands go to an optimized path, or a non-optimized one where there is none. What a path could not answer (Not
-//! Ready, Unknown) is sent again on another one, and waits while no path is usable, until
-//! [`MultipathOptions::retry_timeout`] has passed. The host only sees latency.
+//! Commands go to an optimized path, or to a non-optimized path if none is optimized. An operation that fails on a path with
+//! `NotReady`, `Unknown` or `Gone` is retried on the best usable path, and waits while no path is usable, until
+//! [`MultipathOptions::retry_timeout`] has passed. Until then the caller sees only latency.
 //!
-//! # What the caller has to see to
+//! # What the caller must ensure
 //!
-//! A write whose outcome is Unknown is sent again, and may then take effect twice. That is the same bytes, unless the
-//! caller has sent newer ones to the same block in between: **no write may be started to a block while an older one to
-//! it has no answer**, as a kernel's block layer sees to for its file systems. Dropping the future of an operation ends
-//! its retries, not its effects.
+//! A write of unknown outcome is retried, and may then take effect twice. That writes the same bytes again, which is
+//! harmless unless the caller has written newer bytes to the block in between. So **the caller must not start a write to a
+//! block while an older write to that block has not completed**, as a kernel's block layer ensures for its file systems.
+//! Dropping the future of an operation stops its retries, but not its effects.
 //!
-//! And so that the first attempt is over when the second one is answered, a write without an answer is sent again only
-//! after the Command Quiesce Time of the controller that it was lost with.
+//! The first attempt must be over when the retry completes. So a write of unknown outcome is retried only after the Command
+//! Quiesce Time of the controller on which it was lost.
 //!
 //! NVM Express Base Specification 2.0, "Asymmetric Namespace Access Reporting"; 2.1, "Command Quiesce Time".
 
@@ -35,20 +35,20 @@ use crate::namespace::Namespace;
 use crate::options::{ConnectError, ConnectOptions};
 use crate::path::{Identity, Notified, Path, PathState};
 
-/// Pause before an operation is sent to a path that refused it before, from one refusal to the next. A guess: the
-/// access states say when a path is back; this bounds what a controller costs that contradicts itself.
+/// Bounds of the pause before an operation is retried on the path that has just failed it. The pause doubles each time. A
+/// guess: ANA states normally tell when a path is back, and the pause limits the cost of a controller that contradicts them.
 const AGAIN_MIN: Duration = Duration::from_millis(2);
 const AGAIN_MAX: Duration = Duration::from_millis(100);
 
-/// For how long the preferred path is one among others after it has failed an operation. A guess: longer than a failover.
+/// How long the preferred path loses its preference after it has failed an operation. A guess: longer than a failover.
 const PREFERENCE_PAUSE: Duration = Duration::from_secs(5);
 
-/// How a multipath device is made.
+/// The options of a multipath device.
 #[derive(Clone, Debug)]
 pub struct MultipathOptions {
-    /// What all paths have in common; its address is not used.
+    /// The options that all paths share. Their address is replaced by the address of each path.
     pub connect: ConnectOptions,
-    /// Where the subsystem is reached: one path each.
+    /// The addresses of the subsystem. Each gets one path.
     pub addresses: Vec<SocketAddr>,
     /// The namespace.
     pub nsid: u32,
@@ -57,10 +57,10 @@ pub struct MultipathOptions {
 }
 
 impl MultipathOptions {
-    /// Retry timeout where nothing else is said.
+    /// The default retry timeout.
     pub const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
-    /// Paths to `nsid` of the subsystem of `connect`, at `addresses`.
+    /// Returns options for paths to namespace `nsid` of the subsystem that `connect` names, at `addresses`.
     #[must_use]
     pub fn new(connect: ConnectOptions, addresses: Vec<SocketAddr>, nsid: u32) -> Self {
         Self {
@@ -71,7 +71,7 @@ impl MultipathOptions {
         }
     }
 
-    /// The same, with the addresses that the discovery service at `service` knows for the subsystem.
+    /// Adds the addresses that the discovery service at `service` lists for the subsystem.
     ///
     /// # Errors
     /// [`DiscoverError`]
@@ -89,20 +89,20 @@ impl MultipathOptions {
     }
 }
 
-/// One path, as an operator sees it.
+/// The status of one path, for an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PathStatus {
-    /// Where to.
+    /// The address that the path connects to.
     pub address: SocketAddr,
-    /// Connected or not.
+    /// Whether the path is connected.
     pub state: PathState,
-    /// Access state; `None` while it is in doubt.
+    /// The ANA state, or `None` while it has to be read again.
     pub ana: Option<AnaState>,
-    /// Commands without an answer.
+    /// The number of commands that have not completed.
     pub outstanding: usize,
 }
 
-/// A namespace over several paths. Cheap to clone; the paths end with the last clone.
+/// A namespace over several paths. Cloning is cheap. The paths are closed when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct Multipath(Rc<Paths>, Option<Weak<()>>);
 
@@ -111,11 +111,11 @@ struct Paths {
     connect: ConnectOptions,
     nsid: u32,
     identity: Rc<Identity>,
-    /// The path used last, which is kept as long as it is among the best.
+    /// The path that was used last. It stays in use until another path ranks higher.
     current: Cell<Option<SocketAddr>>,
     /// The path that is used whenever it is accessible.
     preferred: Cell<Option<SocketAddr>>,
-    /// When it has last failed an operation.
+    /// When the preferred path last failed an operation.
     preferred_failed: Cell<Option<Instant>>,
     changed: Rc<Notify>,
     notified: RefCell<Option<Notified>>,
@@ -132,14 +132,14 @@ impl std::fmt::Debug for Paths {
     }
 }
 
-/// A device of [`Multipath::session`].
+/// The device that [`Multipath::session`] returns.
 struct Session {
     multipath: Multipath,
     _alive: Rc<()>,
 }
 
 impl Multipath {
-    /// Opens every path and waits for the first. Runs on a `LocalRuntime`.
+    /// Opens every path, and waits until one path is up. Runs on a `LocalRuntime`.
     ///
     /// # Errors
     /// [`ConnectError::Timeout`] if no path is up within the retry timeout.
@@ -199,12 +199,12 @@ impl Multipath {
         }
     }
 
-    /// Completes when a path comes or goes, changes its access state, or reports another size.
+    /// Completes when a path connects or disconnects, changes its ANA state, or reports another size.
     pub fn changed(&self) -> impl Future<Output = ()> {
         self.0.changed.notified()
     }
 
-    /// Opens the paths that are new, and ends the others once their commands have ended.
+    /// Opens a path to each new address. Closes the paths that are no longer listed, once their commands have ended.
     pub fn set_addresses(&self, addresses: &[SocketAddr]) {
         let known = self.0.paths.take();
         let path = |address: &SocketAddr| match known.iter().find(|path| path.options().address == *address) {
@@ -237,7 +237,7 @@ impl Multipath {
         );
         let paths = Rc::downgrade(&self.0);
         path.set_notified(Rc::new(move |kind| {
-            // Every path reports it.
+            // Every path reports the same notification, so only that of the best path is passed on.
             let paths = paths.upgrade().filter(|paths| {
                 paths
                     .best()
@@ -250,7 +250,7 @@ impl Multipath {
         path
     }
 
-    /// Uses this path whenever it is accessible, even if another one is optimized.
+    /// Uses the path to `address` whenever it is accessible, even if another path is optimized.
     pub fn set_preferred(&self, address: Option<SocketAddr>) {
         self.0.preferred.set(address);
     }
@@ -260,7 +260,7 @@ impl Multipath {
         self.0.notified.replace(Some(Rc::new(notified)));
     }
 
-    /// Returns a device for one user. Once it is dropped, its operations are not sent again.
+    /// Returns a device for one user. Once that device is dropped, its operations are no longer retried.
     #[must_use]
     pub fn session(&self) -> weft_block::Device {
         let alive = Rc::new(());
@@ -271,25 +271,25 @@ impl Multipath {
         })
     }
 
-    /// Operations that were sent again after a path failed.
+    /// Returns the number of attempts that have failed because of their path, and so needed a retry.
     #[must_use]
     pub fn host_retries(&self) -> u64 {
         self.0.retries.get()
     }
 
-    /// Operations that failed for their caller.
+    /// Returns the number of operations that have returned an error to their caller.
     #[must_use]
     pub fn io_errors(&self) -> u64 {
         self.0.errors.get()
     }
 
-    /// Operations without an answer, waiting ones included.
+    /// Returns the number of operations that have not completed, including those that wait for a path.
     #[must_use]
     pub fn outstanding(&self) -> usize {
         self.0.outstanding.get()
     }
 
-    /// Every path.
+    /// Returns the status of every path.
     #[must_use]
     pub fn paths(&self) -> Vec<PathStatus> {
         let status = |path: &Rc<Path>| PathStatus {
@@ -301,25 +301,25 @@ impl Multipath {
         self.0.paths.borrow().iter().map(status).collect()
     }
 
-    /// The state of each path, to wait for one.
+    /// Returns a receiver for the state of each path, so that a caller can wait for a change.
     #[must_use]
     pub fn watch_paths(&self) -> Vec<watch::Receiver<PathState>> {
         self.0.paths.borrow().iter().map(|path| path.watch()).collect()
     }
 
-    /// Starts an operation on the best path, and sees it through.
+    /// Starts an operation on the best path, and retries it if the path fails.
     fn run<T: 'static>(&self, operation: impl Fn(&Namespace) -> Io<T> + 'static) -> Io<T> {
         self.run_with(true, operation)
     }
 
-    /// The same for an operation that is not sent again after an unknown outcome, unless it `may_be_repeated`.
+    /// Like `run`, but retries after an unknown outcome only if the operation `may_be_repeated`.
     fn run_with<T: 'static>(
         &self,
         may_be_repeated: bool,
         operation: impl Fn(&Namespace) -> Io<T> + 'static,
     ) -> Io<T> {
         let (paths, user) = (self.0.clone(), self.1.clone());
-        // At once, as the contract has it, where a path is usable.
+        // The block-device contract requires that the I/O starts now and not at the first poll, if a path is usable.
         let first = paths
             .best()
             .map(|(path, namespace)| (path, operation(&namespace)));
@@ -340,7 +340,7 @@ impl Multipath {
 }
 
 impl Paths {
-    /// The preferred path if it is usable, or else the usable one with the best access state; the current one among equals.
+    /// Returns the preferred path if it is usable, else the usable path with the best ANA state. The current path wins ties.
     fn best(&self) -> Option<(Rc<Path>, Rc<Namespace>)> {
         self.preferred_failed
             .update(|failed| failed.filter(|at| at.elapsed() < PREFERENCE_PAUSE));
@@ -349,7 +349,7 @@ impl Paths {
             .get()
             .filter(|_| self.preferred_failed.get().is_none());
         let paths = self.paths.borrow();
-        // An association that is being replaced has to drain.
+        // An association that is being replaced gets no new commands, so that it drains.
         let usable = paths
             .iter()
             .filter(|path| !path.is_replacing())
@@ -369,7 +369,8 @@ impl Paths {
         Some((Rc::clone(path), namespace))
     }
 
-    /// `goes_on` is given what is known of the operation, and says whether to send it again.
+    /// Awaits `attempt`, and retries the operation until it has a final result or the retry timeout has passed. `goes_on`
+    /// gets the error that the operation would now fail with, and decides whether to retry.
     async fn see_through<T>(
         &self,
         mut attempt: Option<(Rc<Path>, Io<T>)>,
@@ -377,14 +378,14 @@ impl Paths {
         goes_on: impl Fn(&BlockError) -> bool,
     ) -> Result<T, BlockError> {
         let deadline = Instant::now() + self.retry_timeout;
-        // What is known of the operation so far: once an attempt may have happened, that is what a failure means.
+        // The error to return if the retries stop. It is `Unknown` from the first attempt that may have taken effect.
         let mut known = BlockError::NotReady;
         let mut pause = AGAIN_MIN;
         let mut refused_by = None;
         loop {
             if let Some((path, answer)) = attempt.take() {
                 match answer.await {
-                    // After Gone the namespace has left this path; others may still have it.
+                    // `Gone` means that this path has lost the namespace. Other paths may still have it.
                     Err(error @ (BlockError::NotReady | BlockError::Unknown | BlockError::Gone)) => {
                         path.doubt();
                         refused_by = Some(path.options().address);
@@ -398,7 +399,7 @@ impl Paths {
                         }
                     }
                     Ok(value) => return Ok(value),
-                    // An earlier attempt may still take effect, whatever this one was told.
+                    // An earlier attempt may still take effect, whatever error this attempt got.
                     Err(_) if known == BlockError::Unknown => return Err(known),
                     Err(error) => return Err(error),
                 }
@@ -419,13 +420,13 @@ impl Paths {
                 attempt = Some((path, operation(&namespace)));
                 continue;
             }
-            // An error is the deadline, which the next round sees.
+            // An error means that the deadline has passed, which the next iteration detects.
             let _ = tokio::time::timeout_at(deadline, changed).await;
         }
     }
 }
 
-/// Counts an operation while it has no answer, or until its future is dropped.
+/// Counts an operation as outstanding until it completes or its future is dropped.
 struct Outstanding(Rc<Paths>);
 
 impl Outstanding {
@@ -485,7 +486,7 @@ impl Drop for Session {
 
 impl BlockDevice for Session {
     fn info(&self) -> DeviceInfo {
-        // Asked for with every command. Operations keep it up to date, and so does `Multipath::info`.
+        // Called for every command, so it returns a cached value. Operations and `Multipath::info` refresh the cache.
         self.multipath.0.info.get()
     }
 

@@ -1,8 +1,7 @@
-//! Where a volume's bytes lie: what metadata grants and the volume engine writes.
+//! Bands, chunks and roots: the locations on drives that the metadata service grants and the volume engine writes.
 //!
-//! These are the nouns `metadata` and `volume` share, so that neither depends on the other. Formats on the
-//! wire and on drives are declared where they are written; the serde derives serve the Raft log and the
-//! control services.
+//! `metadata` and `volume` share these types, so that neither crate depends on the other. Formats on the wire and on drives
+//! are declared in the modules that write them. The serde derives serve the Raft log and the control services.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,16 +14,17 @@ pub const DATA_SHARDS_MAX: u8 = 16;
 /// Most parity shards of a stripe.
 pub const PARITY_SHARDS_MAX: u8 = 4;
 
-/// What a band is for.
+/// What a band is requested for. The purpose decides how much of a pool's free space the request may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BandPurpose {
-    /// Host writes: they leave the pool's reserve.
+    /// Host writes. They may not use the pool's reserve.
     User,
-    /// Compaction, takeover, checkpoints and TRIM records: may use it.
+    /// Compaction, takeover, checkpoints and TRIM records. They may use the reserve.
     Internal,
-    /// Host writes that have waited. They may use a margin that other host writes leave. Level 7.
+    /// Host writes that have waited for space. They may use a margin that other host writes must leave free. Level 7.
     Overdue,
-    /// The copies that empty a band: all requested bands or none. They leave the room for takeovers. Level 7.
+    /// The copies that empty a band. All requested bands are granted, or none. They leave the room for takeovers free,
+    /// unless no other volume of the pool is relocating. Level 7.
     Relocation,
 }
 
@@ -42,19 +42,19 @@ pub enum Tier {
     /// The volume's own pool.
     #[default]
     Capacity,
-    /// The fast pool in front of it. Level 7.
+    /// The fast pool in front of the volume's own pool. Level 7.
     Fast,
 }
 
 impl Tier {
-    /// Whether it is [`Self::Capacity`].
+    /// Whether the tier is [`Self::Capacity`].
     #[must_use]
     pub fn is_capacity(&self) -> bool {
         *self == Self::Capacity
     }
 }
 
-/// k data and m parity shards. k and m are per band.
+/// The numbers of data shards (k) and parity shards (m). Each band has its own geometry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Geometry {
     /// Data shards of a full stripe, 1 …= [`DATA_SHARDS_MAX`].
@@ -64,7 +64,7 @@ pub struct Geometry {
 }
 
 impl Geometry {
-    /// A geometry with at least one parity shard. `None` outside of the supported range.
+    /// Returns a geometry with at least one parity shard, or `None` if `k` or `m` is outside the supported range.
     #[must_use]
     pub fn new(k: u8, m: u8) -> Option<Self> {
         Self::with_optional_parity(k, m).filter(|_| m > 0)
@@ -76,7 +76,7 @@ impl Geometry {
         ((1..=DATA_SHARDS_MAX).contains(&k) && m <= PARITY_SHARDS_MAX).then_some(Self { k, m })
     }
 
-    /// Columns of a band: k + m.
+    /// Returns the number of columns of a band: k + m.
     #[must_use]
     pub fn n(self) -> u8 {
         self.k + self.m
@@ -95,7 +95,7 @@ impl std::fmt::Debug for Geometry {
     }
 }
 
-/// The size of a chunk. Small ones are carved from a 64 MiB one. A zoned drive has chunks of one size only.
+/// The size of a chunk. Small chunks are cut from a chunk of 64 MiB. A zoned drive has chunks of one size only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ChunkSize {
     /// 1 MiB: 256 rows.
@@ -104,7 +104,7 @@ pub enum ChunkSize {
     Mib8,
     /// 64 MiB: 16384 rows.
     Mib64,
-    /// 1 GiB: 262,144 rows. Only zoned drives have them. Level 7.
+    /// 1 GiB: 262,144 rows. Only zoned drives have this size. Level 7.
     Gib1,
 }
 
@@ -112,13 +112,13 @@ impl ChunkSize {
     /// All sizes, the smallest first.
     pub const ALL: [Self; 4] = [Self::Mib1, Self::Mib8, Self::Mib64, Self::Gib1];
 
-    /// Returns the size of `mib`, if there is one.
+    /// Returns the chunk size of `mib` MiB, or `None` if there is no such size.
     #[must_use]
     pub fn from_mib(mib: u64) -> Option<Self> {
         Self::ALL.into_iter().find(|size| u64::from(size.mib()) == mib)
     }
 
-    /// In MiB, the unit of placement on a drive.
+    /// Returns the size in MiB, the unit of placement on a drive.
     #[must_use]
     pub fn mib(self) -> u32 {
         match self {
@@ -129,21 +129,22 @@ impl ChunkSize {
         }
     }
 
-    /// In bytes.
+    /// Returns the size in bytes.
     #[must_use]
     pub fn bytes(self) -> u64 {
         u64::from(self.mib()) * MIB
     }
 
-    /// The largest chunks that a volume of `size_bytes` takes: of such a size that it fills 64 bands or more. The few
-    /// bands that are always open, asked for ahead or just emptied are then a small part of it, and among many bands
-    /// there are some with much garbage.
+    /// Returns the largest chunk size at which a volume of `size_bytes` fills at least 64 bands. The few bands that are
+    /// always open, prefetched or just emptied are then a small part of the volume, and compaction finds some bands with
+    /// much garbage.
     #[must_use]
     pub fn for_volume(size_bytes: u64, geometry: Geometry) -> Self {
         Self::filling(64, size_bytes, geometry)
     }
 
-    /// The largest chunks of which a volume of `size_bytes` fills at least `bands` bands; the smallest if there are none.
+    /// Returns the largest chunk size, up to 64 MiB, at which a volume of `size_bytes` fills at least `bands` bands. Returns
+    /// the smallest size if none qualifies.
     #[must_use]
     pub fn filling(bands: u64, size_bytes: u64, geometry: Geometry) -> Self {
         let share = size_bytes / u64::from(geometry.k.max(1)) / bands.max(1);
@@ -153,22 +154,22 @@ impl ChunkSize {
             .unwrap_or(Self::Mib1)
     }
 
-    /// In rows of [`BLOCK_BYTES`].
+    /// Returns the size in rows of [`BLOCK_BYTES`].
     #[must_use]
     pub fn rows(self) -> u32 {
         self.mib() * (MIB as u32 / BLOCK_BYTES as u32)
     }
 }
 
-/// What a drive is made of, as far as placement and the shape of writes care. On its label.
+/// The medium of a drive, as far as it affects placement and the shape of writes. The drive's label stores the class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DriveClass {
-    /// Storage-class memory or similar: narrow stripes.
+    /// Storage-class memory or similar: suits narrow stripes.
     Scm,
     /// Triple-level cell flash: the default.
     Tlc,
-    /// Quad-level cell flash: large and sequential.
+    /// Quad-level cell flash: needs large, sequential writes.
     Qlc,
     /// A rotating disk. Labels and the cluster map have its [stored](Self::stored) form. Level 7.
     Hdd,
@@ -179,16 +180,16 @@ pub enum DriveClass {
 impl DriveClass {
     /// The classes that labels and the cluster map store.
     pub const ALL: [Self; 3] = [Self::Scm, Self::Tlc, Self::Qlc];
-    /// All classes, the fastest for small writes first.
+    /// All classes, ordered by their speed for small writes, the fastest first.
     pub const BY_SPEED: [Self; 5] = [Self::Scm, Self::Tlc, Self::Qlc, Self::Hdd, Self::Zoned];
 
-    /// Returns the class that stands for this one where older releases read it.
+    /// Returns the class to store where older releases read it. `Hdd` and `Zoned` are stored as `Qlc`.
     #[must_use]
     pub fn stored(self) -> Self {
         self.min(Self::Qlc)
     }
 
-    /// Undoes [`Self::stored`] for a drive that `is_rotational` or not.
+    /// Undoes [`Self::stored`]: a stored `Qlc` means `Hdd` if the drive `is_rotational`.
     #[must_use]
     pub fn with_rotation(self, is_rotational: bool) -> Self {
         if self == Self::Qlc && is_rotational {
@@ -198,7 +199,7 @@ impl DriveClass {
         }
     }
 
-    /// Does [`Self::with_rotation`] for a drive that may have `zones`.
+    /// Like [`Self::with_rotation`], but returns `Zoned` for a drive that has `zones`.
     #[must_use]
     pub fn with_media(self, is_rotational: bool, zones: Option<Zones>) -> Self {
         zones.map_or(self.with_rotation(is_rotational), |_| Self::Zoned)
@@ -231,12 +232,12 @@ impl std::fmt::Display for DriveClass {
 pub struct ChunkAddress {
     /// The drive.
     pub drive: DriveId,
-    /// Offset of the chunk from the start of the drive's namespace, in MiB. Never 0: the label is there.
+    /// Offset of the chunk from the start of the drive's namespace, in MiB. Never 0, because the label is there.
     pub offset_mib: u32,
 }
 
 impl ChunkAddress {
-    /// Offset of a row in bytes from the start of the drive's namespace.
+    /// Returns the offset of `row` from the start of the drive's namespace, in bytes.
     #[must_use]
     pub fn row_byte_offset(self, row: u32) -> u64 {
         u64::from(self.offset_mib) * MIB + u64::from(row) * BLOCK_BYTES as u64
@@ -246,85 +247,85 @@ impl ChunkAddress {
 /// A band as granted: n chunks of one size on n drives, which one epoch of one volume may append to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Band {
-    /// Unique in the cluster.
+    /// The band's ID, which is unique in the cluster.
     pub id: BandId,
-    /// Who it was granted to.
+    /// The volume that the band was granted to.
     pub volume: VolumeId,
-    /// The layer its blocks belong to.
+    /// The layer that the band's blocks belong to.
     pub layer: LayerId,
-    /// The only epoch that ever appends to it.
+    /// The only epoch that ever appends to the band.
     pub epoch: Epoch,
-    /// k and m of this band; may be narrower than the volume's where domains were scarce.
+    /// k and m of this band. It may be narrower than the volume's geometry if failure domains were scarce at the grant.
     pub geometry: Geometry,
-    /// Of all its chunks.
+    /// The size of each of the band's chunks.
     pub chunk_size: ChunkSize,
     /// Writes in flight span at most this many rows, so that a recovery scan knows how far to probe.
     pub window_rows: u32,
-    /// Counts replaced chunks: a rebuild installs a chunk by compare-and-swap on it.
+    /// Increases with each replaced chunk. A rebuild installs a chunk by compare-and-swap on this version.
     pub version: u64,
-    /// By column, n of them. (band, row, column) keeps its meaning when a chunk is replaced.
+    /// The n chunks, by column. A location (band, row, column) stays valid when a chunk is replaced.
     pub columns: Vec<ChunkAddress>,
 }
 
-/// A fresh chunk for one attempt to rebuild one column of a band: granted, written, and then installed in the column's
-/// place by compare-and-swap on the band's version, or never used again by its sender.
+/// A fresh chunk for one attempt to rebuild one column of a band. The owner writes the granted chunk, and then either
+/// installs it as the column by compare-and-swap on the band's version, or never writes to it again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Replacement {
-    /// Drawn by whoever asked; names the attempt.
+    /// A random number that the requester has drawn. It identifies the attempt.
     pub request: u64,
     /// The band.
     pub band: BandId,
-    /// Which of its columns.
+    /// The column to rebuild.
     pub column: u8,
-    /// The band's version that it replaces a chunk of.
+    /// The version of the band in which the chunk is to be replaced.
     pub version: u64,
-    /// Where the column shall lie.
+    /// The new location of the column.
     pub chunk: ChunkAddress,
     /// The grant's serial number, from the counter that numbers bands. 0 below cluster level 3.
     #[serde(default)]
     pub serial: u64,
 }
 
-/// Rows in flight per band where the grant says nothing else (`docs/design/overview.md`, "The volume engine").
+/// A band's default window: the most rows that writes in flight span (`docs/design/overview.md`, "The volume engine").
 pub const WINDOW_ROWS_DEFAULT: u32 = 256;
 
-/// A band with a rotating drive has so many times the cluster's window, since each of its writes is much longer.
+/// A band with a rotating drive has this many times the cluster's window, because each of its writes is much longer.
 pub const WINDOW_FACTOR_HDD: u32 = 4;
 
-/// Where the stripe of a page-map root lies. Enough to read it degraded with nothing else known but the band.
+/// The location of the stripe that holds a page map's root. With the band, this suffices to read the root, even degraded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RootPointer {
     /// The band.
     pub band: BandId,
     /// First row of the stripe (its header row).
     pub row: u32,
-    /// Column of its shard 0.
+    /// The column of the stripe's shard 0.
     pub start: u8,
-    /// Data shards.
+    /// The number of data shards.
     pub w: u8,
     /// Payload blocks per shard.
     pub d: u16,
-    /// The stripe's number, checked against its header.
+    /// The stripe's number, which a reader checks against the stripe's header.
     pub stripe: StripeNumber,
 }
 
 /// A checkpoint that the owner asks Raft to record, by compare-and-swap under (volume, epoch).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RootUpdate {
-    /// Whose root.
+    /// The volume that the root belongs to.
     pub volume: VolumeId,
-    /// The owner's epoch; refused when stale.
+    /// The owner's epoch. The update is refused if the epoch is stale.
     pub epoch: Epoch,
-    /// The root version that this one replaces; refused unless it is current.
+    /// The root version that this root replaces. The update is refused unless that version is current.
     pub expected_version: u64,
     /// The new root.
     pub root: RootPointer,
-    /// Bands that no block of the new root refers to: Raft frees them with this command.
+    /// Bands that no block of the new root refers to. The same Raft command frees them.
     pub freed: Vec<BandId>,
-    /// Chunks of these that a write of unknown outcome may still reach: not to be granted again before the owner's
-    /// incarnation has been fenced there.
+    /// Chunks of the freed bands that are in doubt: a write of unknown outcome may still reach them. They stay in quarantine
+    /// until the owner's incarnation is fenced on their drives, or has proved that its writes have ended.
     pub unsettled: Vec<ChunkAddress>,
-    /// The space that the volume needs, if the owner can tell. Level 7.
+    /// The space that the volume needs, if the owner knows it. Level 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usage: Option<crate::space::SpaceUsage>,
     /// The bands that a recovery no longer has to scan for. Level 7.
@@ -332,7 +333,7 @@ pub struct RootUpdate {
     pub coverage: crate::scan_set::Coverage,
 }
 
-/// What a scan of a drive has found of one column of one band, at one place.
+/// What the scan of a drive has found of one column of one band, at one offset.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoundChunk {
     /// The band's volume.
@@ -347,13 +348,13 @@ pub struct FoundChunk {
     pub geometry: Geometry,
     /// The column.
     pub column: u8,
-    /// Where the chunk begins on the drive.
+    /// The offset of the chunk on the drive, in MiB.
     pub offset_mib: u32,
-    /// Shards whose payload is intact. The other fields count every authentic header.
+    /// The number of shards whose payload is intact. The other fields take every authentic header into account.
     pub shards: u32,
     /// The end of the last shard, in rows.
     pub rows: u32,
-    /// The columns on which its stripes have shards, bit c for column c.
+    /// The columns on which the chunk's stripes have shards: bit c stands for column c.
     pub columns_used: u32,
     /// The lowest stripe number.
     pub first_stripe: StripeNumber,
@@ -363,14 +364,14 @@ pub struct FoundChunk {
     pub closed_through: StripeNumber,
     /// The end of the highest host block, in blocks.
     pub host_blocks_end: u64,
-    /// The stripes that are roots, and whether this chunk's shard of each is intact.
+    /// The stripes that are roots, each with whether its shard in this chunk is intact.
     pub roots: Vec<(RootPointer, bool)>,
     /// The row of the first header.
     #[serde(default)]
     pub first_row: u32,
 }
 
-/// What a drive remembers of the grants on it (`docs/design/recovery.md`). Later marks compare as greater.
+/// A drive's record of the latest grant on that drive (`docs/design/recovery.md`). Later marks compare as greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct GrantMark {
     /// The cluster generation that made the grant.
@@ -379,40 +380,40 @@ pub struct GrantMark {
     pub serial: u64,
 }
 
-/// What Raft answers to the grant of a new epoch: everything the new owner needs, as of one log index.
+/// Raft's reply to the grant of a new epoch: everything that the new owner needs, as of one log index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochGrant {
     /// The volume.
     pub volume: VolumeId,
-    /// The layer that is written.
+    /// The layer that the new epoch writes to.
     pub layer: LayerId,
     /// The new epoch.
     pub epoch: Epoch,
-    /// The last epoch that served, which is to be recovered; `None` for a volume never opened, and after a
-    /// clean hand-over.
+    /// The last epoch that served, which the new owner must recover. `None` for a volume that was never opened, and after a
+    /// clean handover.
     pub recover: Option<Epoch>,
-    /// Size in bytes.
+    /// The volume's size in bytes.
     pub size_bytes: u64,
-    /// Geometry that the volume asks for.
+    /// The geometry that the volume is configured with.
     pub geometry: Geometry,
-    /// Counts published roots.
+    /// The version of the root, which increases with each published root.
     pub root_version: u64,
     /// The last published root.
     pub root: Option<RootPointer>,
-    /// Every band granted and not freed, of the recovered epoch and of those that ended before it. Bands of takeovers
-    /// that were never finished are not listed: nothing of them counts.
+    /// Every band that is granted and not freed, of the epoch to recover and of the epochs that ended before it. Bands of
+    /// unfinished takeovers are not listed, because nothing in them is valid.
     pub bands: Vec<Band>,
-    /// Where each earlier epoch ended: nothing of it above this stripe number is valid. An epoch that was handed over
-    /// cleanly ends at its last stripe.
+    /// The stripe number at which each earlier epoch ended. The epoch's stripes above that number are invalid. An epoch that
+    /// was handed over cleanly ends at its last stripe.
     pub ended: Vec<(Epoch, StripeNumber)>,
-    /// The root was found on the drives by a recovery, and may never have been published. It then does not prove that
-    /// the stripes before its own are closed.
+    /// Whether a recovery from the drives found the root. Such a root may never have been published, so it does not prove
+    /// that the stripes before it are closed.
     #[serde(default)]
     pub from_drives: bool,
 }
 
 impl EpochGrant {
-    /// Of the first epoch of a volume that was never opened.
+    /// Returns the grant of the first epoch of a volume that was never opened.
     #[must_use]
     pub fn first(volume: VolumeId, size_bytes: u64, geometry: Geometry) -> Self {
         Self {

@@ -1,29 +1,29 @@
-//! Bugs that are there on purpose, so that the simulator can show that it would find them.
+//! Deliberate bugs, with which the simulator shows that its checks would find such bugs.
 //!
-//! Each is one wrong line in the crate whose promise it breaks, asked for by name. Without the feature
-//! `deliberate-bugs`, which nothing that is shipped enables, [`planted`] is `false` for the compiler, and none of it is
-//! in the program. With it, one bug at a time is chosen for the running thread.
+//! Each bug is one wrong line in the crate whose guarantee it breaks, and is enabled by name. No shipped build enables the
+//! feature `deliberate-bugs`. Without the feature, [`planted`] is the constant `false`, so the compiler removes the bugs
+//! from the binary. With the feature, each thread has at most one bug enabled.
 
-/// A bug and what it breaks.
+/// A deliberate bug. Each variant describes the wrong behaviour that it causes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// A write is acknowledged when all shards of its stripe but one are durable.
     AcknowledgeBeforeDurable,
     /// A shard that a drive refused counts as written.
     AcknowledgeDespiteError,
-    /// Reads and writes are answered without a lease.
+    /// Reads and writes complete without a lease.
     AnswerWithoutLease,
-    /// The lease is taken to last four times as long.
+    /// The owner assumes that its lease lasts four times as long as it does.
     LeaseTooLong,
-    /// Recovery drops the last stripe above H, although it is whole.
+    /// Recovery drops the last stripe above the closed-stripe watermark, although the stripe is complete.
     DropLastStripe,
-    /// What was read is not compared with its checksum.
+    /// Data that was read is not compared with its checksum.
     ForgetChecksum,
     /// A sealed band is freed although the page map refers to it.
     FreeBandTooEarly,
-    /// A chunk with a write of unknown outcome counts as one that nobody writes to.
+    /// A chunk with a write of unknown outcome is not recorded as in doubt.
     ForgetUnsettled,
-    /// H claims stripes that are still in flight.
+    /// The closed-stripe watermark covers stripes that are still in flight.
     ClosedThroughTooHigh,
     /// A copy that compaction made replaces a newer version of its block.
     CopyWinsOverNewer,
@@ -31,84 +31,84 @@ pub enum Bug {
     LowerSequenceWins,
     /// TRIM is kept in memory only.
     TrimInMemoryOnly,
-    /// Rows of a narrow stripe are given to the next one too.
+    /// The rows of a narrow stripe are assigned to the next stripe too.
     RowGivenTwice,
-    /// Recovery looks for stripes from above the row that the root recorded.
+    /// Recovery starts its scan above the row that the root recorded.
     RecoverFromTooHigh,
     /// Recovery goes on with more than m columns missing.
     RecoverFromTooFew,
     /// A takeover of an unfinished takeover gets the same epoch.
     ReuseEpoch,
-    /// Chunks are free although their writer is not fenced.
+    /// Chunks become free although their writer is not fenced.
     NoQuarantine,
-    /// A deleted volume's chunks are free although its last writes are under way.
+    /// A deleted volume's chunks become free while its last writes are in flight.
     DeleteDoesNotDrain,
-    /// An owner's commands are taken whatever their epoch.
+    /// An owner's commands are accepted even if their epoch is stale.
     AcceptStaleEpoch,
-    /// A root is recorded although it does not follow the current one.
+    /// A root is recorded although it does not succeed the current root.
     NoCompareAndSwap,
-    /// Preempt and Abort does not wait for what is in execution.
+    /// Preempt and Abort does not wait for the commands in execution.
     AbortDoesNotWait,
     /// A preempted host stays registered.
     PreemptChangesNothing,
     /// Writes are not checked against the reservations.
     WritesUnchecked,
-    /// "Nobody has this key" is answered while that host's writes are still being waited for.
+    /// Preempt and Abort reports that no host has the key while the writes of the host that had it are still in execution.
     ConflictRunsAhead,
-    /// What a host sent before a silence of any length is executed.
+    /// The commands that a host sent before a silence are executed, however long the silence was.
     ForgiveSilence,
-    /// A successor serves before the former owner's lease has run out.
+    /// A successor serves before the former owner's lease has expired.
     NoLeaseWait,
-    /// A fence that failed is put on record like any other.
+    /// A fence that failed is recorded as successful.
     RecordFailedFences,
     /// An incarnation whose registration is missing registers again.
     RegisterAgain,
-    /// A rebuilt chunk is installed although a shard of it was not written.
+    /// A rebuilt chunk is installed although the write of one of its shards failed.
     InstallDespiteError,
-    /// A shard is rebuilt from others whose payload was not compared with its checksum.
+    /// A shard is rebuilt from shards whose payload was not compared with its checksum.
     RebuildUnproven,
-    /// A chunk that was replaced is free although its writer's last writes are under way.
+    /// A replaced chunk becomes free while the last writes to it are in flight.
     ReplacedChunkIsFree,
-    /// The chunk of an attempt that was given up is free although its writes are under way.
+    /// The chunk of an aborted rebuild attempt becomes free while writes to it are in flight.
     GivenUpChunkIsFree,
     /// Routing treats a command of unknown outcome as one that was never submitted.
     UnknownAsNotReady,
     /// A chunk leaves quarantine without the proof that writes of unknown outcome have ended.
     ReleaseWithoutProof,
-    /// Bands that take appends stay on a lost drive.
+    /// Bands that are open for appends stay on a lost drive.
     OpenBandsStay,
     /// A grant mark that is newer than the metadata is ignored.
     TrustOutdatedMetadata,
     /// A recovery from the drives leaves out the bands that were granted after the newest root.
     RecoverListedBandsOnly,
-    /// A drive whose write mark is below the recorded one is not scrubbed.
+    /// A drive whose write mark is below the mark in the metadata is not scrubbed.
     TrustOutdatedDrive,
     /// A reservation table from an older copy of the data directory keeps the incarnations that were fenced since.
     KeepFencedRegistrants,
     /// An overwrite cancels compaction's copy of a block that a snapshot still holds.
     SupersedeAcrossLayers,
-    /// A clone drops its zero records, so that the blocks of its base show through.
+    /// A clone drops its zero records, so that reads return the blocks of its base.
     CloneForgetsZeroes,
-    /// The volumes of a group take writes before all of them are cut.
+    /// The volumes of a group snapshot accept writes before the snapshot is cut on all of them.
     GroupDoesNotHold,
     /// A Compare and Write lets other writes pass between its two halves.
     CompareAndWriteIsNotAtomic,
     /// A volume's next owner starts without its reservations.
     TakeoverForgetsReservations,
-    /// A rebuild believes outdated drives while the others cannot be read.
+    /// A rebuild trusts outdated drives while the other drives cannot be read.
     RebuildFromOutdatedDrive,
     /// Preempt and Abort waits only for the commands of its own data thread.
     AbortSkipsOtherThreads,
-    /// Chunks leave quarantine on the word of one data thread.
+    /// Chunks leave quarantine when only one data thread has proved that its writes have ended.
     ReleaseSkipsOtherThreads,
-    /// A block is shared because of its fingerprint alone.
+    /// De-duplication shares a block because its fingerprint matches, without comparing the contents.
     ShareWithoutComparing,
     /// A volume moves to a new snapshot of the store without copying back the blocks that have changed there.
     AdoptWithoutCopying,
 }
 
 impl Bug {
-    /// All of them.
+    /// All deliberate bugs.
     pub const ALL: &[Self] = &[
         Self::AcknowledgeBeforeDurable,
         Self::AcknowledgeDespiteError,
@@ -162,7 +162,7 @@ impl Bug {
     ];
 }
 
-/// A word that every program with the switch contains, and no other one.
+/// A string that a binary contains if and only if it was built with the feature `deliberate-bugs`.
 #[cfg(feature = "deliberate-bugs")]
 static MARK: &str = "weft-deliberate-bugs-are-compiled-in";
 
@@ -171,13 +171,13 @@ thread_local! {
     static PLANTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
 }
 
-/// Chooses the bug of this thread, or none.
+/// Enables `bug` on this thread, in place of any earlier bug. `None` enables no bug.
 #[cfg(feature = "deliberate-bugs")]
 pub fn plant(bug: Option<Bug>) {
     PLANTED.set(bug);
 }
 
-/// Whether `bug` is planted.
+/// Whether `bug` is enabled on this thread.
 #[cfg(feature = "deliberate-bugs")]
 #[must_use]
 pub fn planted(bug: Bug) -> bool {
@@ -185,7 +185,7 @@ pub fn planted(bug: Bug) -> bool {
     PLANTED.get() == Some(bug)
 }
 
-/// Whether `bug` is planted: it is not.
+/// Always `false`, because this build lacks the feature `deliberate-bugs`.
 #[cfg(not(feature = "deliberate-bugs"))]
 #[must_use]
 #[inline]

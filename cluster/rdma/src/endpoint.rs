@@ -1,4 +1,4 @@
-//! The operations of the connection manager and of verbs.
+//! The interface to RDMA: the operations of the connection manager and of verbs.
 
 use std::fmt::Debug;
 use std::io;
@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 
 use futures_util::future::LocalBoxFuture;
 
-/// An RDMA network. It is addressed like TCP, with ports of its own.
+/// An RDMA network. It uses IP addresses like TCP, but has a port space of its own.
 pub trait Fabric: Debug + Send + Sync {
     /// Listens at `address`.
     ///
@@ -21,19 +21,19 @@ pub trait Fabric: Debug + Send + Sync {
 
 /// Receives connection requests.
 pub trait Listener: Send {
-    /// Returns the address, with the port that was chosen if 0 was asked for.
+    /// Returns the listening address, with the port that was chosen if the caller asked for port 0.
     fn address(&self) -> SocketAddr;
 
-    /// Returns the next request.
+    /// Returns the next connection request.
     ///
     /// # Errors
-    /// One request was lost. The listener goes on.
+    /// One request was lost. The listener remains usable.
     fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Incoming>>;
 }
 
 /// A connection request.
 pub struct Incoming {
-    /// Accepts or rejects the request. Dropping it rejects.
+    /// The endpoint that accepts or rejects the request. Dropping the endpoint rejects the request.
     pub endpoint: Box<dyn Endpoint>,
     /// The requester's address.
     pub peer: SocketAddr,
@@ -49,7 +49,7 @@ pub struct Incoming {
     reason = "every error means that the connection is unusable"
 )]
 pub trait Endpoint: Send {
-    /// Creates the queue pair, with room for so many work requests.
+    /// Creates the queue pair, with room for `sends` send requests and `receives` receive requests.
     fn open(&mut self, sends: u32, receives: u32) -> io::Result<()>;
 
     /// Allocates and registers zeroed memory, which lives as long as the endpoint.
@@ -58,7 +58,7 @@ pub trait Endpoint: Send {
     /// Asks the peer for a connection.
     fn connect(&mut self, private_data: &[u8]) -> io::Result<()>;
 
-    /// Returns the peer's private data when it has accepted. A refusal is an error that holds a [`Rejected`].
+    /// Returns the peer's private data once the peer has accepted. A refusal is an error that holds a [`Rejected`].
     fn poll_established(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Vec<u8>>>;
 
     /// Accepts the request. Sends may be posted once a message has been received.
@@ -73,35 +73,35 @@ pub trait Endpoint: Send {
     /// Fills `bytes` from the start of `from`.
     fn copy_out(&self, from: Span, bytes: &mut [u8]);
 
-    /// Posts buffers for messages, with one doorbell.
+    /// Posts receive buffers, with one doorbell.
     fn post_receives(&mut self, buffers: &[Span]) -> io::Result<()>;
 
     /// Posts work requests, with one doorbell.
     fn post_sends(&mut self, work: &[Work]) -> io::Result<()>;
 
-    /// Appends what has completed. The completions that precede a failure are appended too.
+    /// Appends the new completions to `completions`. Completions that precede a failure are appended too.
     fn take_completions(&mut self, completions: &mut Vec<Completion>) -> io::Result<()>;
 
-    /// Has the task woken by the next completion. The caller must then take completions once more.
+    /// Requests that the next completion wakes the task. The caller must then take completions once more.
     fn request_notification(&mut self, cx: &mut Context<'_>) -> io::Result<()>;
 
-    /// Whether the connection has ended; otherwise the task is woken when it does. With `ask_kernel` the result is
+    /// Whether the connection has ended. If not, the task is woken when the connection ends. With `ask_kernel` the result is
     /// current. Without, it may be as old as the last poll of the event queue.
     fn is_disconnected(&mut self, cx: &mut Context<'_>, ask_kernel: bool) -> bool;
 
-    /// Ends the connection. The card sends and serves nothing for it afterwards.
+    /// Ends the connection. Afterwards the RDMA device sends nothing on it, and serves no request of the peer.
     fn disconnect(&mut self);
 
-    /// Unties the endpoint from this thread's runtime, so that another thread can poll it.
+    /// Deregisters the endpoint from this thread's runtime, so that another thread can poll it.
     fn leave_runtime(&mut self);
 }
 
-/// Who may reach a region.
+/// Who may access a memory region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     /// Only this side's work requests.
     Local,
-    /// Also the peer's RDMA Reads and Writes, on this connection alone.
+    /// Also the peer's RDMA Reads and Writes, on this connection only.
     Remote,
 }
 
@@ -110,7 +110,7 @@ pub enum Access {
 pub struct Region {
     /// The whole region.
     pub span: Span,
-    /// Its start as the peer addresses it.
+    /// The address and key by which the peer accesses the start of the region.
     pub remote: Remote,
 }
 
@@ -123,16 +123,16 @@ pub struct Span {
 }
 
 impl Span {
-    /// Returns its length.
+    /// Returns the length of the span.
     #[must_use]
     pub fn bytes(self) -> u32 {
         self.bytes
     }
 
-    /// Returns a part of it.
+    /// Returns the part of the span that starts at `offset` and is `bytes` long.
     ///
     /// # Panics
-    /// If the part does not lie within it.
+    /// If the part does not lie within the span.
     #[must_use]
     pub fn slice(self, offset: u32, bytes: u32) -> Self {
         assert!(
@@ -146,7 +146,7 @@ impl Span {
         }
     }
 
-    /// Returns what follows the first `bytes` of it.
+    /// Returns the span without its first `bytes`.
     #[must_use]
     pub fn skip(self, bytes: u32) -> Self {
         self.slice(bytes, self.bytes.saturating_sub(bytes))
@@ -158,12 +158,12 @@ impl Span {
 pub struct Remote {
     /// The virtual address.
     pub address: u64,
-    /// The remote key of its region.
+    /// The remote key of the memory region.
     pub key: u32,
 }
 
 impl Remote {
-    /// Returns the address `bytes` further on. The peer's card refuses one that has wrapped.
+    /// Returns the address `bytes` further on. The peer's RDMA device refuses an address that has wrapped around.
     #[must_use]
     pub fn skip(self, bytes: u32) -> Self {
         Self {
@@ -176,34 +176,34 @@ impl Remote {
 /// What a work request does with its local memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// Sends it as a message.
+    /// Sends the local memory as a message.
     Send {
-        /// A key that the peer's card is to invalidate, if this card can ask for that.
+        /// A key that the peer's RDMA device is to invalidate, if the local device supports Send with Invalidate.
         invalidate: Option<u32>,
     },
-    /// Fills it from the peer's memory.
+    /// RDMA Read: fills the local memory from the peer's memory.
     Read(Remote),
-    /// Copies it to the peer's memory.
+    /// RDMA Write: copies the local memory to the peer's memory.
     Write(Remote),
 }
 
 /// A work request for the send queue.
 #[derive(Clone, Copy, Debug)]
 pub struct Work {
-    /// What it does.
+    /// The operation to perform.
     pub operation: Operation,
-    /// Its local memory.
+    /// The local memory that the operation uses.
     pub local: Span,
-    /// Whether its success is reported.
+    /// Whether the request's success produces a completion.
     pub is_signaled: bool,
 }
 
-/// A work request that has succeeded.
+/// The completion of a work request that has succeeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Completion {
-    /// The oldest signaled request of the send queue, and all before it.
+    /// The oldest signaled request of the send queue has completed, and so have all requests before it.
     Sent,
-    /// The oldest receive buffer holds a message of so many bytes.
+    /// The oldest receive buffer holds a message of this many bytes.
     Received(u32),
 }
 
@@ -211,7 +211,7 @@ pub enum Completion {
 #[derive(Debug, thiserror::Error)]
 #[error("the RDMA connection was rejected")]
 pub struct Rejected {
-    /// The reason that the peer's listener gave. It is empty or zero if nothing listens.
+    /// The reason that the peer's listener gave. It is empty or all zeroes if nothing listens at the address.
     pub private_data: Vec<u8>,
 }
 

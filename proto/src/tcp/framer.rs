@@ -1,17 +1,17 @@
-//! From received bytes to PDUs.
+//! Splits the bytes received on an NVMe/TCP connection into PDUs.
 //!
-//! The caller reads a socket into [`Framer::buffer`] and takes PDUs until [`Framer::next_pdu`] has none. Data
-//! is a slice of the very buffer it was received in. A PDU is judged as early as its bytes allow: the common header
-//! before its length is believed, the header (with its digest) before its data is waited for.
+//! The caller reads from a socket into [`Framer::buffer`], and takes PDUs until [`Framer::next_pdu`] returns `None`. A PDU's
+//! data is a slice of the receive buffer, not a copy. A PDU is validated as early as its bytes allow: the common header
+//! before its length is trusted, and the whole header (with its digest) before the framer waits for the data.
 //!
-//! Lent data keeps its buffer. The framer goes on in what is left of it and then in another one, of those that a thread's
-//! connections share and use again once all that was lent has been dropped: who is busy allocates nothing, and who has
-//! nothing to receive ([`Framer::rest`]) holds no memory.
+//! A slice of data keeps its buffer alive. The framer continues in the rest of that buffer, and then takes another buffer
+//! from a pool that the thread's connections share. A buffer is reused once all its slices have been dropped. So a busy
+//! connection allocates nothing, and an idle connection ([`Framer::rest`]) holds no memory.
 //!
-//! While long PDUs arrive, [`Framer::socket_buffer`] gives each a buffer of its own, so that none is moved.
+//! While long PDUs arrive, [`Framer::socket_buffer`] gives each PDU a buffer of its own, so that no PDU has to be moved.
 //!
-//! A wrong data digest does not end a connection: the PDU is yielded and its data is an error, so that the command
-//! can fail with Transient Transport Error.
+//! A wrong data digest does not end a connection. The PDU is returned with an error in place of its data, so that the
+//! command can fail with Transient Transport Error.
 //!
 //! NVMe/TCP Transport Specification, "PDU Common Header" and "Digests".
 
@@ -31,34 +31,34 @@ use super::header::{
 };
 use super::{DIGEST_BYTES, Digests, PduError, TermReason, crc32c};
 
-/// Bounds of what a peer may send. They start closed: no data at all until the connection is initialised.
+/// Limits on what a peer may send. The defaults allow no data at all, and apply until the connection is initialised.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FramerLimits {
-    /// Digests negotiated. Both are off until ICReq and ICResp have been exchanged.
+    /// The negotiated digests. Both are off until ICReq and ICResp have been exchanged.
     pub digests: Digests,
-    /// Most data in a command capsule, in bytes. A host's framer does not use it.
+    /// Most data in a command capsule, in bytes. A host's framer does not use this limit.
     pub capsule_bytes_max: u32,
     /// Most data in one H2CData (MAXH2CDATA) or C2HData (the largest read that can be in flight), in bytes.
     pub data_bytes_max: u32,
-    /// The alignment this side announced (HPDA or CPDA, zero-based dwords).
+    /// The data alignment that this side has announced (HPDA or CPDA), in zero-based dwords.
     pub pda_z: u8,
 }
 
-/// Data of a PDU, unless its digest says that it was damaged.
+/// The data of a PDU, or an error if the data digest shows that it was damaged.
 pub type PduData = Result<Bytes, DataDigestMismatch>;
 
-/// Data arrived damaged. The command fails with Transient Transport Error; the connection goes on.
+/// The data of a PDU arrived damaged. The command fails with Transient Transport Error, and the connection stays open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("data digest mismatch: received {received:#010x}, computed {computed:#010x}")]
 pub struct DataDigestMismatch {
-    /// From the peer.
+    /// The digest that the peer sent.
     pub received: u32,
-    /// Over the bytes received.
+    /// The digest of the bytes that were received.
     pub computed: u32,
 }
 
-/// A header, or what a header carries, in whole words. PDUs are moved a few times on their way, and bytes at odd
-/// addresses stall that.
+/// A header, or a queue entry from a header, aligned to 8 bytes. A PDU is moved a few times during its processing, and moves
+/// of unaligned bytes stall the processor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(align(8))]
 pub struct Aligned<T>(pub T);
@@ -80,27 +80,27 @@ pub struct CapsuleCmd {
     pub data: PduData,
 }
 
-/// H2CData.
+/// An H2CData PDU: data from the host to the controller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct H2CData {
-    /// Which command, which R2T, which bytes.
+    /// Identifies the command, the R2T and the range of bytes.
     pub header: Aligned<DataPduHeader>,
-    /// LAST_PDU: the last one of its R2T.
+    /// LAST_PDU: this is the last PDU for its R2T.
     pub last: bool,
-    /// DATAL bytes.
+    /// The data, of DATAL bytes.
     pub data: PduData,
 }
 
-/// C2HData.
+/// A C2HData PDU: data from the controller to the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct C2HData {
-    /// Which command, which bytes.
+    /// Identifies the command and the range of bytes.
     pub header: Aligned<DataPduHeader>,
-    /// LAST_PDU: the last one of its command.
+    /// LAST_PDU: this is the last data PDU of its command.
     pub last: bool,
-    /// SUCCESS: the command is complete, no response capsule follows. Only meaningful with `last`.
+    /// SUCCESS: the command is complete, and no response capsule follows. Only meaningful with `last`.
     pub success: bool,
-    /// DATAL bytes.
+    /// The data, of DATAL bytes.
     pub data: PduData,
 }
 
@@ -109,11 +109,11 @@ pub struct C2HData {
 pub struct TermReq {
     /// Why the peer ends the connection.
     pub reason: TermReason,
-    /// As much of the PDU in error as the peer repeated.
+    /// The part of the offending PDU that the peer has sent back.
     pub offending: Bytes,
 }
 
-/// What a controller can receive.
+/// A PDU that a controller can receive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FromHost {
     /// Initialize Connection Request.
@@ -126,7 +126,7 @@ pub enum FromHost {
     H2CData(H2CData),
 }
 
-/// What a host can receive.
+/// A PDU that a host can receive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FromController {
     /// Initialize Connection Response.
@@ -141,11 +141,11 @@ pub enum FromController {
     R2T(R2T),
 }
 
-/// A whole PDU whose header has been checked; what [`Direction::pdu`] makes a typed one of.
+/// A complete PDU whose header has been validated. [`Direction::pdu`] converts it to a typed PDU.
 #[derive(Debug)]
 pub struct Received<'a> {
     common: CommonHeader,
-    /// The header after the common one.
+    /// The PDU-specific header, which follows the common header.
     specific: &'a [u8],
     data: PduData,
 }
@@ -178,12 +178,12 @@ mod sealed {
     impl Sealed for super::FromController {}
 }
 
-/// One direction of a connection: which PDUs it may carry.
+/// One direction of a connection, which determines the PDU types that are allowed.
 pub trait Direction: Sized + sealed::Sealed {
     /// Whether this direction carries `pdu_type`.
     fn accepts(pdu_type: PduType) -> bool;
 
-    /// The typed PDU.
+    /// Converts `received` to the typed PDU.
     ///
     /// # Errors
     /// [`PduError::Type`] for a type that this direction does not carry.
@@ -249,22 +249,22 @@ impl Direction for FromController {
     }
 }
 
-/// Cuts a byte stream into PDUs of one direction. Owned by whoever reads the socket.
+/// Splits a byte stream into the PDUs of one direction. The task that reads the socket owns the framer.
 #[derive(Debug)]
 pub struct Framer<D> {
     received: BytesMut,
-    /// Whether `received` was made for one PDU, and is of no use to other connections.
+    /// Whether `received` was allocated for a single PDU. Such a buffer is not returned to the shared pool.
     is_private: bool,
-    /// Short PDUs since the last long one.
+    /// The number of short PDUs since the last long PDU.
     short_pdus: u8,
     limits: FramerLimits,
     direction: PhantomData<D>,
 }
 
-/// The buffer of a [`Framer`], while a receive elsewhere appends to it.
+/// The buffer of a [`Framer`], taken out so that a receive elsewhere, such as on another thread, can append to it.
 #[derive(Debug)]
 pub struct TakenBuffer {
-    /// The beginning of a PDU, and room.
+    /// The beginning of a PDU, followed by spare capacity.
     pub bytes: BytesMut,
     is_private: bool,
 }
@@ -276,7 +276,7 @@ impl<D: Direction> Default for Framer<D> {
 }
 
 impl<D: Direction> Framer<D> {
-    /// For a new connection: everything closed until [`Framer::set_limits`].
+    /// Returns the framer of a new connection. It accepts no data and no digests until [`Framer::set_limits`].
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -288,14 +288,14 @@ impl<D: Direction> Framer<D> {
         }
     }
 
-    /// Applies what was negotiated, to everything not yet taken with [`Framer::next_pdu`].
+    /// Applies the negotiated limits to every PDU that has not yet been taken with [`Framer::next_pdu`].
     pub fn set_limits(&mut self, limits: FramerLimits) {
         self.limits = limits;
     }
 
-    /// Where received bytes are appended. Room for `bytes` more, or at least a quarter of them where data that is still
-    /// lent takes the rest of the buffer; and for the rest of a PDU whose length is known, so that a long one is not
-    /// moved again for each read.
+    /// Returns the buffer to append received bytes to. It has room for `bytes` more, or for at least a quarter of that if
+    /// slices of earlier data still occupy the rest. It also has room for the rest of a PDU whose length is known, so that a
+    /// long PDU is not moved again for each read.
     pub fn buffer(&mut self, bytes: usize) -> &mut BytesMut {
         let rest = match self.peek() {
             Some(common) => self
@@ -312,7 +312,7 @@ impl<D: Direction> Framer<D> {
             .hlen()
             .filter(|_| D::accepts(PduType::CAPSULE_CMD))
         {
-            // Most shards come alone, each in its capsule: their drive takes them from here without a copy.
+            // Most shards arrive alone, as in-capsule data. If that data is aligned, the drive writes it without a copy.
             let digest = if self.limits.digests.header {
                 DIGEST_BYTES
             } else {
@@ -324,7 +324,7 @@ impl<D: Direction> Framer<D> {
         &mut self.received
     }
 
-    /// Takes the [`Self::socket_buffer`] away. Nothing else may be received until [`Self::restore_buffer`].
+    /// Takes the [`Self::socket_buffer`] out of the framer. Nothing else may be received until [`Self::restore_buffer`].
     pub fn take_socket_buffer(&mut self, bytes: usize) -> TakenBuffer {
         TakenBuffer {
             bytes: std::mem::take(self.socket_buffer(bytes)),
@@ -332,22 +332,22 @@ impl<D: Direction> Framer<D> {
         }
     }
 
-    /// Goes on with a buffer that was taken.
+    /// Puts back the buffer that `take_socket_buffer` returned.
     ///
     /// # Panics
-    /// If something was received meanwhile.
+    /// If the framer has received other bytes meanwhile.
     pub fn restore_buffer(&mut self, taken: TakenBuffer) {
         assert!(self.received.is_empty(), "bytes would be out of order");
         self.move_to(taken.bytes, taken.is_private);
     }
 
-    /// Returns the last `bytes` that were received. None of them has been taken.
+    /// Returns the last `bytes` that were received. None of them may have been taken as part of a PDU.
     #[must_use]
     pub fn last_received(&self, bytes: usize) -> &[u8] {
         &self.received[self.received.len() - bytes..]
     }
 
-    /// Goes on in another buffer, of so many bytes, or `least`.
+    /// Continues in another buffer, which has room for `bytes`, or at least for `least`.
     fn change_buffer(&mut self, bytes: usize, least: usize) {
         self.move_to(buffers::take(bytes, least), false);
     }
@@ -362,26 +362,26 @@ impl<D: Direction> Framer<D> {
         }
     }
 
-    /// Whether all that was received has been taken.
+    /// Whether all received bytes have been taken.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.received.is_empty()
     }
 
-    /// Leaves the buffer to others until there is something to receive again: to be called when there is not.
+    /// Returns the buffer to the shared pool if it is empty. Call this when the socket has nothing to receive.
     pub fn rest(&mut self) {
         if self.received.is_empty() {
             self.move_to(BytesMut::new(), false);
         }
     }
 
-    /// Bytes received and not yet taken.
+    /// Returns the number of bytes that were received and not yet taken.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {
         self.received.len()
     }
 
-    /// The header of the PDU that [`Framer::next_pdu`] refused, as far as it was received: what a TermReq repeats.
+    /// Returns the header of the PDU that [`Framer::next_pdu`] refused, as far as it was received, for a TermReq.
     #[must_use]
     pub fn offending(&self) -> &[u8] {
         let hlen = self.peek().map_or(0, |common| usize::from(common.hlen));
@@ -389,10 +389,10 @@ impl<D: Direction> Framer<D> {
         &self.received[..self.received.len().min(len)]
     }
 
-    /// The next PDU, or `None` until more bytes have come.
+    /// Returns the next PDU, or `None` until more bytes have arrived.
     ///
     /// # Errors
-    /// [`PduError`] ends the connection: the bytes stay, and every further call has the same answer.
+    /// A [`PduError`] ends the connection. The bytes stay in the buffer, and every further call returns the same error.
     pub fn next_pdu(&mut self) -> Result<Option<D>, PduError> {
         let Some(common) = self.peek() else {
             return Ok(None);
@@ -407,7 +407,7 @@ impl<D: Direction> Framer<D> {
         }
         self.count_pdu(&frame);
         let hlen = usize::from(common.hlen);
-        // The header is copied only where data is taken out of the buffer with it.
+        // Only a PDU with data needs a copy of its header, because `take` removes the whole PDU from the buffer.
         let mut header = [0; PduType::HLEN_MAX];
         let data = (frame.data_len > 0).then(|| {
             header[..hlen].copy_from_slice(&self.received[..hlen]);
@@ -435,12 +435,12 @@ impl<D: Direction> Framer<D> {
             .map(|(common, _)| common)
     }
 
-    /// PLEN of the PDU being received, if its common header is acceptable.
+    /// Returns PLEN of the PDU being received, if its common header is valid.
     fn plen_bounded(&self, common: &CommonHeader) -> Option<usize> {
         self.check_common(common).ok().map(|frame| frame.plen)
     }
 
-    /// Everything the first 8 bytes can be wrong in.
+    /// Validates the common header (the first 8 bytes), and returns the layout of the PDU.
     fn check_common(&self, common: &CommonHeader) -> Result<Frame, PduError> {
         let pdu_type = common.pdu_type;
         let Some(expected) = pdu_type.hlen().filter(|_| D::accepts(pdu_type)) else {
@@ -496,7 +496,7 @@ impl<D: Direction> Framer<D> {
         let pdo = u32::from(common.pdo);
         let alignment = (u32::from(self.limits.pda_z) + 1) * 4;
         let digest_len = if frame.data_digest { DIGEST_BYTES as u32 } else { 0 };
-        // Some data, or there would be no PDO.
+        // A PDU that is longer than its header must have at least one byte of data.
         if pdo < head_len || !pdo.is_multiple_of(alignment) || pdo + digest_len >= plen {
             return Err(PduError::Pdo { pdo: common.pdo });
         }
@@ -519,7 +519,7 @@ impl<D: Direction> Framer<D> {
         Ok(frame)
     }
 
-    /// What the whole header can be wrong in, before its data is waited for.
+    /// Validates the header digest and DATAL, before the framer waits for the data.
     fn check_head(&self, common: &CommonHeader, frame: &Frame) -> Result<(), PduError> {
         let hlen = usize::from(common.hlen);
         if frame.header_digest {
@@ -533,7 +533,7 @@ impl<D: Direction> Framer<D> {
             && let Ok(header) = DataPduHeader::read_from_bytes(&self.received[COMMON_HEADER_BYTES..hlen])
         {
             let datal = header.datal.get();
-            // A data PDU without data moves nothing and would let a peer keep us busy for free.
+            // A data PDU without data transfers nothing, and would let a peer keep the receiver busy at no cost.
             if datal == 0 || datal as usize != frame.data_len {
                 return Err(PduError::Datal {
                     datal,
@@ -544,7 +544,7 @@ impl<D: Direction> Framer<D> {
         Ok(())
     }
 
-    /// Takes the whole PDU, which has data, out of the buffer; answers its data.
+    /// Removes a complete PDU that has data from the buffer, and returns the data.
     fn take(&mut self, frame: &Frame) -> PduData {
         let mut pdu = self.received.split_to(frame.plen);
         if frame.data_digest {
@@ -561,11 +561,11 @@ impl<D: Direction> Framer<D> {
     }
 }
 
-/// Where the parts of the PDU being received lie, in bytes from its start. Checked: `data_start + data_len` and the
-/// digest end at `plen`.
+/// The layout of the PDU being received, in bytes from its start. It has been validated: the data, which ends at
+/// `data_start + data_len`, and any data digest together end at `plen`.
 #[derive(Debug)]
 struct Frame {
-    /// Header and header digest.
+    /// The length of the header and the header digest.
     head_len: usize,
     header_digest: bool,
     data_start: usize,

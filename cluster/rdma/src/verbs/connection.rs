@@ -1,4 +1,4 @@
-//! An identifier of the connection manager, with an event channel of its own.
+//! A connection identifier (`rdma_cm_id`) of the RDMA connection manager, with an event channel of its own.
 
 use std::ffi::CStr;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ use crate::endpoint::Rejected;
 /// The time limit for resolving an address, and again for its route.
 const RESOLVE_MS: i32 = 2000;
 
-/// A descriptor of the library, which joins the runtime of the thread that polls it.
+/// A file descriptor that rdma-core owns. It is registered with the runtime of the thread that polls it.
 pub(super) struct Descriptor {
     fd: RawFd,
     registered: Option<AsyncFd<RawFd>>,
@@ -27,14 +27,14 @@ impl Descriptor {
     /// Makes `fd` non-blocking.
     ///
     /// # Safety
-    /// It must stay open until this is dropped or has left its runtime.
+    /// `fd` must stay open until the `Descriptor` is dropped or has left its runtime.
     pub(super) unsafe fn new(fd: RawFd) -> io::Result<Self> {
-        // SAFETY: the caller keeps it open.
+        // SAFETY: the caller keeps `fd` open.
         rustix::io::ioctl_fionbio(unsafe { BorrowedFd::borrow_raw(fd) }, true)?;
         Ok(Self { fd, registered: None })
     }
 
-    /// Calls `read` when the descriptor is readable, and returns its result unless that is `WouldBlock`.
+    /// Calls `read` when the descriptor is readable, and returns the first result that is not `WouldBlock`.
     pub(super) fn poll_read<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -57,14 +57,14 @@ impl Descriptor {
     }
 }
 
-/// An event that has been acknowledged.
+/// A copy of a connection manager event. The original has been acknowledged.
 pub(super) struct Event {
     pub(super) kind: i32,
     status: i32,
-    /// The identifier that it concerns, which is a new one for a connection request.
+    /// The identifier that the event concerns. For a connection request, this is a new identifier.
     pub(super) id: *mut CmId,
     pub(super) private_data: Vec<u8>,
-    /// The RDMA Reads that the peer serves at once.
+    /// The number of RDMA Reads that the peer serves at once.
     pub(super) reads_max: u8,
 }
 
@@ -75,29 +75,29 @@ pub(super) struct ConnectionId {
     descriptor: Descriptor,
 }
 
-// SAFETY: rdma-core's objects are not tied to a thread, and these have one owner.
+// SAFETY: rdma-core's objects are not tied to a thread, and this struct is the only owner of its identifier and channel.
 unsafe impl Send for ConnectionId {}
 
 impl ConnectionId {
     pub(super) fn new(library: &'static Library) -> io::Result<Self> {
         let mut created = Self::with_channel(library)?;
-        // SAFETY: the channel is valid, and `id` is a place for the result.
+        // SAFETY: the channel is valid, and `id` is a valid location for the result.
         check_errno(unsafe {
             (library.rdma_create_id)(created.channel, &raw mut created.id, ptr::null_mut(), PS_TCP)
         })?;
         Ok(created)
     }
 
-    /// Moves the identifier of a connection request from its listener's channel to one of its own.
+    /// Moves the identifier of a connection request from the listener's event channel to a new channel.
     ///
     /// # Safety
-    /// `id` must come from an acknowledged request. This call owns it afterwards, even if it fails.
+    /// `id` must come from an acknowledged request. This call takes ownership of `id`, even if it fails.
     pub(super) unsafe fn adopt(library: &'static Library, id: *mut CmId) -> io::Result<Self> {
-        // SAFETY: the caller has given up the identifier.
+        // SAFETY: the caller has passed on its ownership of the identifier.
         let mut adopted =
             Self::with_channel(library).inspect_err(|_| unsafe { _ = (library.rdma_destroy_id)(id) })?;
         adopted.id = id;
-        // SAFETY: both are valid, and no event of the identifier is unacknowledged.
+        // SAFETY: the identifier and the channel are valid, and every event of the identifier has been acknowledged.
         check_errno(unsafe { (library.rdma_migrate_id)(id, adopted.channel) })?;
         Ok(adopted)
     }
@@ -116,7 +116,7 @@ impl ConnectionId {
         }
     }
 
-    /// Returns the device, or null before an address has chosen one.
+    /// Returns the RDMA device, or null until binding or resolving an address has selected a device.
     pub(super) fn device(&self) -> *mut DeviceContext {
         // SAFETY: the identifier is valid.
         unsafe { (*self.id).verbs }
@@ -128,7 +128,7 @@ impl ConnectionId {
     }
 
     pub(super) fn peer_address(&self) -> io::Result<SocketAddr> {
-        // SAFETY: as above.
+        // SAFETY: as in `local_address`.
         unsafe { socket_address(&raw const (*self.id).dst_addr) }
     }
 
@@ -168,7 +168,7 @@ impl ConnectionId {
         self.descriptor.poll_read(cx, read)
     }
 
-    /// Waits for the next event, and returns its private data. Any other kind than `expected` is an error.
+    /// Waits for the next event, and returns its private data. An event of a kind other than `expected` is an error.
     pub(super) fn poll_expected(&mut self, cx: &mut Context<'_>, expected: i32) -> Poll<io::Result<Vec<u8>>> {
         let event = ready!(self.poll_event(cx))?;
         if event.kind == expected {
@@ -178,7 +178,7 @@ impl ConnectionId {
             let private_data = event.private_data;
             return Poll::Ready(Err(Rejected { private_data }.into()));
         }
-        // SAFETY: it returns a static string for any value.
+        // SAFETY: `rdma_event_str` returns a static string for any value.
         let name = unsafe { CStr::from_ptr((self.library.rdma_event_str)(event.kind)) }.to_string_lossy();
         let message = match event.status {
             ..0 => format!("{name}: {}", io::Error::from_raw_os_error(-event.status)),
@@ -195,7 +195,7 @@ impl ConnectionId {
 impl Drop for ConnectionId {
     fn drop(&mut self) {
         self.leave_runtime();
-        // SAFETY: both are owned here, and every event has been acknowledged, so neither call waits.
+        // SAFETY: `self` owns the identifier and the channel. Every event has been acknowledged, so neither call blocks.
         unsafe {
             if !self.id.is_null() {
                 (self.library.rdma_destroy_id)(self.id);
