@@ -1,24 +1,23 @@
-//! A drive: a file or a raw block device, through io_uring and past the page cache.
+//! A local drive: a file or a raw block device, accessed through io_uring and bypassing the page cache.
 //!
-//! [`Drive::open`] locks the path (a second agent is refused), finds out what it is, and gives a
-//! [`BlockDevice`] that keeps the contract:
+//! [`Drive::open`] locks the path so that a second agent is refused, probes the file or device, and returns a
+//! [`BlockDevice`] that keeps the crate's contract:
 //!
-//! - Reads land in aligned buffers that are used again and are lent as they are. Writes use the caller's memory in
-//!   place where it is aligned; the rest is copied once.
+//! - Reads go into reusable aligned buffers, which are returned without a copy. Writes use the caller's memory in place
+//!   where it is aligned; the rest is copied once.
 //! - [`Durability::Durable`] is RWF_DSYNC, which the kernel turns into FUA where the device has it; a flush is
 //!   fdatasync.
 //! - Discard reaches the medium: holes are punched into files, block devices get BLKDISCARD.
-//! - At most `queue_depth` operations are with the kernel; more wait, in order.
-//! - The kernel's memory stays alive: an operation is held until it has ended, whatever became of its future
-//!   or of the runtime.
-//! - A drive that failed to make a write durable, was removed, deleted or truncated is **gone**: every later
-//!   operation answers [`BlockError::Gone`], and [`Drive::health`] says why. Nothing makes it good again but
-//!   opening it anew.
+//! - At most `queue_depth` operations are submitted to the kernel. Further operations wait, in order.
+//! - Memory that the kernel uses stays alive: an operation is kept until it has completed, even if its future or the runtime
+//!   is dropped.
+//! - A drive is **gone** once it has failed to make a write durable, or was removed, deleted or truncated. Every later
+//!   operation fails with [`BlockError::Gone`], and [`Drive::health`] says why. The drive must be opened again to be usable.
 //!
-//! It does not retry a drive's errors, and knows nothing of what is stored: the label is in [`crate::label`].
+//! This module does not retry after a drive's errors, and does not interpret the data. The label is in [`crate::label`].
 //!
-//! A [`Drive`] belongs to its thread, and to its `LocalRuntime`, which the ring's driver lives in. Other threads get their
-//! own from [`Drive::share`].
+//! A [`Drive`] belongs to one thread and to that thread's `LocalRuntime`, which runs the ring's driver. Other threads get a
+//! `Drive` of their own through [`Drive::share`].
 
 mod error;
 mod lock;
@@ -71,21 +70,21 @@ use probe::DriveKind;
 use ring::Ring;
 use shared::Shared;
 
-/// Longest transfer of any drive. Larger ones gain nothing: a device splits them again.
+/// Longest transfer of any drive. Longer transfers gain nothing, because they are split again for the device.
 pub const TRANSFER_BYTES_MAX: u32 = 1 << 20;
 
 /// How a drive is opened.
 #[derive(Clone, Debug)]
 pub struct DriveOptions {
-    /// The value of the metrics' label `drive`. `None` takes the path.
+    /// The value of the metrics' label `drive`. With `None`, the path is used.
     pub name: Option<String>,
-    /// Operations with the kernel at most; more wait.
+    /// Most operations submitted to the kernel at once. Further operations wait.
     pub queue_depth: usize,
-    /// How often the drive is looked at, whether it is still there.
+    /// The interval between checks that the drive is still present.
     pub health_interval: Duration,
-    /// How long to wait for a lock: that of an agent that was just killed goes with its last operation.
+    /// How long to wait for the drive's lock. A killed agent holds the lock until its last operation has ended.
     pub lock_wait: Duration,
-    /// Who talks to the kernel.
+    /// How I/O is submitted to the kernel.
     pub engine: Engine,
 }
 
@@ -93,7 +92,7 @@ impl Default for DriveOptions {
     fn default() -> Self {
         Self {
             name: None,
-            // NVMe drives gain little beyond; a guess that bounds latency behind a deep queue.
+            // A guess: NVMe drives gain little from a deeper queue, and the limit bounds the latency of queueing.
             queue_depth: 128,
             health_interval: Duration::from_secs(1),
             lock_wait: Duration::from_secs(2),
@@ -102,31 +101,31 @@ impl Default for DriveOptions {
     }
 }
 
-/// Who talks to the kernel.
+/// How I/O is submitted to the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Engine {
-    /// io_uring where it is permitted, else threads, with a warning.
+    /// io_uring if it is permitted. Otherwise worker threads, with a warning.
     Auto,
     /// Worker threads.
     Threads,
 }
 
-/// A handle to an open drive; clones share it. The lock is given up when the last one is dropped and its
-/// operations have ended. See the module.
+/// A handle to an open drive, which clones share. The lock is released when the last handle has been dropped and the drive's
+/// operations have completed. See the module.
 #[derive(Clone)]
 pub struct Drive(Rc<Inner>);
 
 struct Inner {
     shared: Arc<Shared>,
-    /// For operations, which count their references without atomic instructions.
+    /// The file as operations hold it. The `Rc` lets them count their references without atomic instructions.
     file: Rc<dyn AsFd>,
     port: Rc<Port>,
 }
 
-/// Makes a sparse file of `bytes` bytes to be a drive.
+/// Creates a sparse file of `bytes` bytes for use as a drive.
 ///
 /// # Errors
-/// [`DriveError::Open`]; also when there is something at the path already.
+/// [`DriveError::Open`], also if the path already exists.
 pub fn create_file(path: &Path, bytes: u64) -> Result<(), DriveError> {
     let failed = |source| DriveError::Open {
         path: path.to_owned(),
@@ -142,17 +141,17 @@ pub fn create_file(path: &Path, bytes: u64) -> Result<(), DriveError> {
 }
 
 impl Drive {
-    /// Opens and locks the drive at `path`. Of a block device without zones nothing is read: whether one answers is for its reader to
-    /// find out.
+    /// Opens and locks the drive at `path`. Nothing is read from a block device without zones, so only the caller's first
+    /// I/O shows whether the device responds.
     ///
     /// # Errors
-    /// [`DriveError`]: what stands in the way, with the path.
+    /// [`DriveError`], which names the path and the cause.
     pub async fn open(path: &Path, options: DriveOptions) -> Result<Self, DriveError> {
         Self::open_within(path, options, None).await
     }
 
-    /// As [`Drive::open`]. If `directories` are given, it opens only a block device, or a file that lies under one of them
-    /// and has no other name.
+    /// Like [`Drive::open`]. If `directories` are given, it opens only a block device, or a file that lies under one of the
+    /// directories and has no other hard link.
     ///
     /// # Errors
     /// [`DriveError`].
@@ -165,7 +164,7 @@ impl Drive {
         let mut probed = loop {
             let probed = {
                 let (path, directories) = (path.to_owned(), directories.map(<[_]>::to_vec));
-                // Whatever the drive does, this thread goes on.
+                // The probe runs on another thread, so that a hung drive does not block this thread.
                 tokio::task::spawn_blocking(move || probe::open(&path, directories.as_deref()))
             };
             let failed = |panic: JoinError| DriveError::Open {
@@ -198,7 +197,7 @@ impl Drive {
         Ok(drive)
     }
 
-    /// Returns how the drive is divided, if it is zoned.
+    /// Returns the zone layout, or `None` unless the drive is zoned.
     #[must_use]
     pub fn zones(&self) -> Option<Zones> {
         self.0.shared.zoned.get().map(|state| state.zones())
@@ -210,55 +209,55 @@ impl Drive {
         SharedDrive(Arc::clone(&self.0.shared))
     }
 
-    /// As given to [`Drive::open`].
+    /// Returns the path that was given to [`Drive::open`].
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.0.shared.path
     }
 
-    /// Whether I/O passes the page cache by.
+    /// Whether I/O bypasses the page cache.
     #[must_use]
     pub fn is_direct(&self) -> bool {
         self.0.shared.direct
     }
 
-    /// Returns the bytes of all writes that were submitted since it was opened, on any thread.
+    /// Returns the bytes of all writes that any thread has submitted since the drive was opened.
     #[must_use]
     pub fn written_bytes(&self) -> u64 {
         self.0.shared.written_bytes.load(Relaxed)
     }
 
-    /// Returns what the device stated of its medium when it was opened.
+    /// Returns the properties of the medium that the device reported when it was opened.
     #[must_use]
     pub fn stated(&self) -> Stated {
         self.0.shared.stated
     }
 
-    /// Whether worker threads do its I/O, because they were asked to or io_uring is not permitted.
+    /// Whether worker threads do the drive's I/O, because the options ask for them or io_uring is not available.
     #[must_use]
     pub fn uses_threads(&self) -> bool {
         self.0.port.uses_threads()
     }
 
-    /// Tells when the drive is gone, and why.
+    /// Returns a receiver that reports when the drive is gone, and why.
     #[must_use]
     pub fn health(&self) -> watch::Receiver<Health> {
         self.0.shared.health.subscribe()
     }
 
-    /// Waits until every operation that was started has ended. Operations started meanwhile are waited for
-    /// too: stop asking first.
+    /// Waits until every submitted operation has completed. That includes operations submitted meanwhile, so the caller
+    /// should stop submitting first.
     pub async fn drained(&self) {
         self.0.port.drained().await;
     }
 
-    /// Returns the signal of writes. It serves one waiter.
+    /// Returns the signal that reports writes to the drive's data area. It supports one waiter.
     #[must_use]
     pub fn write_signal(&self) -> Arc<WriteSignal> {
         Arc::clone(&self.0.shared.writes)
     }
 
-    /// Adopts the present size of the file or device if it has grown, and returns whether it has.
+    /// Adopts the present size of the file or device if it has grown. Returns whether it has grown.
     pub fn refresh_size(&self) -> bool {
         let info = self.info();
         let blocks = self.0.present_bytes().unwrap_or(0) / u64::from(info.block_bytes);
@@ -266,7 +265,7 @@ impl Drive {
         blocks > info.blocks
     }
 
-    /// The drive as any device. That of a zoned drive has [its own rules](crate::zoned).
+    /// Returns the drive as a generic device. The device of a zoned drive has [its own rules](crate::zoned).
     #[must_use]
     pub fn device(&self) -> Device {
         let raw = Rc::new(self.clone());
@@ -292,14 +291,13 @@ impl Inner {
         })
     }
 
-    /// Looks whether the drive is still there, in full.
+    /// Marks the drive as gone if its file was deleted, or if it has shrunk.
     fn check_presence(&self) {
         let is_unlinked = || rustix::fs::fstat(&self.shared.file).is_ok_and(|stat| stat.st_nlink == 0);
         if self.shared.kind == DriveKind::File && is_unlinked() {
             return self.shared.condemn(GoneReason::Unlinked);
         }
-        // A device that was pulled has no size any more. (Writes to it fail with "no space", so the
-        // size has to be looked at.)
+        // A device that was unplugged has size 0. Writes to it fail only with "no space", so the size has to be checked.
         let expected = self.shared.info().bytes();
         if let Some(bytes) = self.present_bytes().filter(|bytes| *bytes < expected) {
             self.shared.condemn(GoneReason::Shrunk { expected, bytes });
@@ -343,12 +341,12 @@ impl Inner {
             self.shared.writes.set();
         }
         self.shared.written_bytes.fetch_add(bytes, Relaxed);
-        // Without a volatile cache every write promises durability, so hosts do not ask for it.
+        // Without a volatile cache every write must be durable, because hosts then do not request durability.
         let durable = durable || !self.shared.info().volatile_write_cache;
         self.submit(offset, action, Asked::Write { durable }, Op::Write, bytes)
     }
 
-    /// Zeroes a range of bytes by the best means there are. `deallocate`: frees its space, if possible.
+    /// Zeroes a range of bytes by the cheapest supported method. With `deallocate`, it also frees the space if possible.
     async fn zero(&self, offset: u64, bytes: u64, deallocate: bool) -> Result<(), BlockError> {
         let punch = Action::Allocate {
             mode: FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
@@ -369,7 +367,7 @@ impl Inner {
                 other => return other,
             }
         }
-        // tmpfs and others know no cheaper way.
+        // tmpfs and some other file systems support neither method, so write zeroes.
         let zeroes = AlignedBuf::zeroed(ZERO_WRITE_BYTES).freeze();
         let (mut at, end) = (offset, offset + bytes);
         while at < end {
@@ -382,13 +380,13 @@ impl Inner {
     }
 }
 
-/// Between two looks at a lock that somebody holds.
+/// The interval between attempts to take a lock that another process holds.
 const LOCK_RETRY: Duration = Duration::from_millis(20);
 
-/// A transfer of zeroes, where they have to be written.
+/// The length of each write when a range has to be zeroed by writing zeroes.
 const ZERO_WRITE_BYTES: usize = 256 << 10;
 
-/// The thread's ring, if it is to be used and there is one.
+/// Returns the thread's io_uring, if `engine` allows it and it is available.
 fn ring(engine: Engine) -> Option<Rc<Ring>> {
     match engine {
         Engine::Threads => None,
@@ -400,14 +398,14 @@ fn ring(engine: Engine) -> Option<Rc<Ring>> {
     }
 }
 
-/// Looks after a drive until it is dropped or gone.
+/// Checks every `interval` that the drive is present, until the drive is dropped or gone.
 async fn watch_presence(drive: Weak<Inner>, interval: Duration) {
     loop {
         tokio::time::sleep(interval).await;
         let Some(drive) = drive.upgrade() else {
             return;
         };
-        // System calls that wait for no disk: a device is asked without a lock, and the inode of a file is open.
+        // These system calls never wait for a disk: a device's size is read without a lock, and a file's inode is in memory.
         drive.check_presence();
         if drive.port.check().is_err() {
             return;
@@ -420,7 +418,7 @@ fn is_unsupported(error: &BlockError) -> bool {
     matches!(error, BlockError::Os { errno } if unsupported.iter().any(|known| known.raw_os_error() == *errno))
 }
 
-/// The answer of an operation that reads nothing.
+/// Awaits an operation that returns no data.
 async fn answered(answer: Answer<Outcome>) -> Result<(), BlockError> {
     answer.await.map(drop)
 }
@@ -476,7 +474,7 @@ impl BlockDevice for Drive {
         let drive = self.0.clone();
         let offset = self.0.offset(range.start);
         let bytes = range.count * u64::from(self.info().block_bytes);
-        // Several steps: a task of their own, so that they happen whether the future is polled or not.
+        // The steps run in a task of their own, so that they happen whether the future is polled or not.
         let steps = tokio::task::spawn_local(async move {
             drive.zero(offset, bytes, deallocate).await?;
             match durability {
@@ -516,7 +514,7 @@ impl BlockDevice for Drive {
         Io::running(async move {
             for answer in join_all(started).await {
                 match answer {
-                    // A hint that the device cannot take has been given all the same.
+                    // Deallocate is a hint, so it succeeds even if the device does not support it.
                     Err(error) if is_unsupported(&error) => {}
                     other => other?,
                 }

@@ -5,17 +5,17 @@
 //!  ├ label 0 ┼───────────────── chunks ─────────────────────┼─ label 1 ─────┤
 //! ```
 //!
-//! It stands at both ends of the drive and works over any [`Device`], so third-party drives carry it too. Two
-//! copies with a generation: the newer valid one counts. A change writes the worse copy first and the other
-//! only when that one is durable, so at every moment one of them is whole.
+//! The label is stored at both ends of the drive. This module works over any [`Device`], so external drives carry a label
+//! too. Each copy has a generation, and the newer valid copy counts. An update writes the worse copy first, and the other
+//! copy only when that write is durable, so at every moment one copy is intact.
 //!
-//! [`read`] changes nothing and tells how the copies are; [`repair`] makes them equal again; [`format()`] gives a
-//! drive its first label and refuses one that is in use; [`update`] changes a label that is there; [`erase()`]
-//! zeroes the whole drive; [`grow()`] extends a label over new space. [`expect_no_foreign_data`] has to precede any
-//! change of a label that was just read.
+//! [`read`] changes nothing, and reports the state of the copies; [`repair`] makes them equal again; [`format()`] gives a
+//! drive its first label, and refuses a drive that is in use; [`update`] changes an existing label; [`erase()`] zeroes the
+//! whole drive; [`grow()`] extends a label over new space. Call [`expect_no_foreign_data`] before any change of a label that
+//! was just read.
 //!
-//! A label holds the cluster's authentication key: whoever reads the drive can forge stripe headers. It keeps a
-//! guest's data from being taken for a header, and is no defence against whoever holds the drive.
+//! A label holds the cluster's authentication key, so anyone who can read the drive can forge stripe headers. The key keeps
+//! a guest's data from being mistaken for a header. It is no defence against an attacker who has the drive.
 //!
 //! Format: `docs/format/label.md`.
 
@@ -41,41 +41,41 @@ use layout::{COPY_BYTES, HEADER_BYTES, Invalid};
 /// The smallest drive: one 64 MiB slab of chunks and a label at each end.
 pub const DRIVE_BYTES_MIN: u64 = 66 * MIB;
 
-/// Most bytes of [`Label::body`]: what the area of a copy leaves.
+/// Most bytes of [`Label::body`]: the area of one copy, less its header.
 pub const BODY_BYTES_MAX: usize = COPY_BYTES - HEADER_BYTES;
 
 /// Where the chunk area begins.
 const CHUNKS_START_MIB: u32 = 1;
 
-/// What a label says.
+/// The contents of a label.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Label {
     /// The cluster that owns the drive.
     pub cluster: ClusterId,
-    /// The drive's own identity, drawn when it was formatted.
+    /// The drive's identity, drawn at random when the drive was formatted.
     pub drive_uuid: DriveUuid,
-    /// Its number; `None` until metadata has given one.
+    /// The drive's number in the cluster. `None` until the metadata service has assigned it.
     pub drive: Option<DriveId>,
-    /// The node that serves it; `None` for a third-party drive, and before the node has a number.
+    /// The node that serves the drive. `None` for an external drive, and until the node has a number.
     pub node: Option<NodeId>,
-    /// What it is made of.
+    /// The class of the drive's medium.
     pub class: DriveClass,
     /// Size of the drive in whole MiB when it was formatted or last extended by [`grow()`]. The last copy ends there.
     pub size_mib: u32,
     /// Where the chunk area begins.
     pub chunks_start_mib: u32,
-    /// Where it ends, exclusive.
+    /// Where the chunk area ends, exclusive.
     pub chunks_end_mib: u32,
-    /// Of the cluster; stripe headers are authenticated with it.
+    /// The cluster's key, which authenticates stripe headers.
     pub key: AuthenticationKey,
-    /// Opaque here, at most [`BODY_BYTES_MAX`]: room for a copy of the metadata's snapshot.
+    /// At most [`BODY_BYTES_MAX`] bytes that this module does not interpret. The agent stores the cluster's catalog here.
     pub body: Vec<u8>,
-    /// The cluster's generation. `None` in a label of version 1, as clusters below level 3 write them.
+    /// The cluster generation. `None` in a label of version 1, which clusters below level 3 write.
     pub cluster_generation: Option<u64>,
 }
 
 impl Label {
-    /// The label of a drive of `drive_bytes` bytes, with the chunk area as large as it can be.
+    /// Returns the label for a drive of `drive_bytes` bytes, with the largest possible chunk area.
     ///
     /// # Errors
     /// [`LabelError::TooSmall`] and [`LabelError::TooLarge`].
@@ -112,7 +112,7 @@ impl Label {
     /// Refuses the label of another cluster.
     ///
     /// # Errors
-    /// [`LabelError::OtherCluster`], which names both.
+    /// [`LabelError::OtherCluster`], which names both clusters.
     pub fn expect_cluster(&self, expected: ClusterId) -> Result<(), LabelError> {
         if self.cluster == expected {
             return Ok(());
@@ -134,7 +134,7 @@ impl std::fmt::Debug for AuthenticationKey {
     }
 }
 
-/// One of the two copies.
+/// The location of one of the label's two copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CopyPlace {
     /// The first MiB.
@@ -155,34 +155,34 @@ impl CopyPlace {
 /// A label that was found on a drive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// What it says.
+    /// The contents of the newest valid copy.
     pub label: Label,
-    /// Counts its changes.
+    /// The label's generation, which increases with each change.
     pub generation: u64,
-    /// The copy that does not say so (damaged, missing or older) and that [`repair`] rewrites.
+    /// The copy that is damaged, missing or older, if any. [`repair`] rewrites that copy.
     pub worse: Option<CopyPlace>,
 }
 
-/// Why a drive has no label to use.
+/// Why a drive's label cannot be read, used or written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LabelError {
     /// Neither end holds a label.
     #[error("no weft label on this drive")]
     Absent,
-    /// There were labels, and neither copy is whole.
+    /// The drive had a label, but neither copy is intact.
     #[error("both copies of the drive's label are damaged")]
     Damaged,
-    /// Written by a later version of this program.
+    /// A later release of Weft wrote the label, in a version that this release does not know.
     #[error(
         "the drive's label has version {version}, but this version of weft supports up to {known}; upgrade weft"
     )]
     FutureVersion {
-        /// On the drive.
+        /// The version of the label on the drive.
         version: u32,
-        /// The latest known.
+        /// The latest version that this release knows.
         known: u32,
     },
-    /// Written by a later release, with required features that this one does not know.
+    /// A later release wrote the label, with required features that this release does not know.
     #[error(
         "the drive's label needs features {0:#x}, which this version of weft does not support; upgrade weft"
     )]
@@ -190,69 +190,69 @@ pub enum LabelError {
     /// The drive belongs to another cluster.
     #[error("the drive belongs to cluster {found}, not to {expected}")]
     OtherCluster {
-        /// On the drive.
+        /// The cluster that the label names.
         found: ClusterId,
-        /// Asked for.
+        /// The cluster that the caller expected.
         expected: ClusterId,
     },
     /// The drive is formatted already.
     #[error("the drive is formatted already: {drive_uuid} of cluster {cluster}")]
     Formatted {
-        /// Whose it is.
+        /// The cluster that owns the drive.
         cluster: ClusterId,
-        /// Which it is.
+        /// The drive's identity in that label.
         drive_uuid: DriveUuid,
     },
-    /// No label, but data where the label goes: a file system, a partition table, another product.
+    /// The drive has no label, but data where the label would go: a file system, a partition table or another product.
     #[error("the drive is not empty: it holds data that is not weft's")]
     Foreign,
-    /// A label is left, but another program has written to the drive.
+    /// A label remains, but another program has written to the drive.
     #[error("the drive holds foreign data ({0})")]
     Overwritten(ForeignData),
-    /// No room for chunks.
+    /// The drive has no room for chunks.
     #[error("the drive is too small: it has {bytes} bytes and needs at least {minimum}")]
     TooSmall {
-        /// Of the drive.
+        /// The size of the drive.
         bytes: u64,
         /// [`DRIVE_BYTES_MIN`].
         minimum: u64,
     },
-    /// Larger than a place on a drive can be named.
+    /// The drive is too large for its offsets to be stored as 32-bit numbers of MiB.
     #[error("the drive is too large: it has {bytes} bytes, and the limit is 2^52")]
     TooLarge {
-        /// Of the drive.
+        /// The size of the drive.
         bytes: u64,
     },
     /// The drive is smaller than it was when it was formatted.
     #[error("the drive has shrunk from {labelled_mib} MiB to {size_mib} MiB")]
     Shrunk {
-        /// As its label says.
+        /// The size that the label records.
         labelled_mib: u32,
-        /// As it is.
+        /// The present size of the drive.
         size_mib: u64,
     },
-    /// More than the label has room for.
+    /// The body is longer than the label has room for.
     #[error("label body of {bytes} bytes exceeds the limit of {maximum}")]
     BodyTooLong {
-        /// Given.
+        /// The length of the body.
         bytes: usize,
-        /// [`BODY_BYTES_MAX`].
+        /// The limit, which is at most [`BODY_BYTES_MAX`].
         maximum: usize,
     },
-    /// The label says that it is the last one there can be; nothing that counts changes from 1 gets there.
+    /// The label's generation cannot be increased. A label that has counted its changes from 1 never gets there.
     #[error(
         "the generation counter of the drive's label is at its maximum; the label can be erased but not updated"
     )]
     LastGeneration,
-    /// The drive could not be asked.
+    /// A read or write of the drive failed.
     #[error("{0}")]
     Io(#[from] BlockError),
 }
 
-/// Reads the label, from whichever copy is newest. Changes nothing.
+/// Reads the label from the newest valid copy. Changes nothing.
 ///
 /// # Errors
-/// [`LabelError`]; `Absent` for a drive that never had one.
+/// [`LabelError`]; `Absent` for a drive that never had a label.
 pub async fn read(device: &Device) -> Result<Found, LabelError> {
     let bytes = device.info().bytes();
     if bytes < 2 * MIB {
@@ -262,7 +262,7 @@ pub async fn read(device: &Device) -> Result<Found, LabelError> {
         });
     }
     let first = read_copy(device, 0, CopyPlace::First).await?;
-    // The drive may have grown: the first copy knows where the last one is.
+    // The drive may have grown, so the size in the first copy locates the last copy.
     let labelled_mib = match &first {
         Ok((label, _)) => Some(label.size_mib),
         Err(_) => None,
@@ -278,7 +278,7 @@ pub async fn read(device: &Device) -> Result<Found, LabelError> {
     }
     let last_at = labelled_mib.map_or(size_mib, u64::from) * MIB - MIB;
     let last = read_copy(device, last_at, CopyPlace::Last).await?;
-    // A last copy that names another place as its own would have chunks and repairs go past the end of the drive.
+    // A last copy whose size contradicts its location could put chunks and repairs past the end of the drive.
     let last = last.and_then(|(label, generation)| {
         if u64::from(label.size_mib) * MIB == last_at + MIB {
             Ok((label, generation))
@@ -289,12 +289,12 @@ pub async fn read(device: &Device) -> Result<Found, LabelError> {
     choose(first, last)
 }
 
-/// A copy as it was found.
+/// The result of reading one copy: its label and generation, or why it is invalid.
 type ReadCopy = Result<(Label, u64), Invalid>;
 
 fn choose(first: ReadCopy, last: ReadCopy) -> Result<Found, LabelError> {
-    // A later version in either copy: the other one is older, and acting on it could undo what a later
-    // program did.
+    // Fail if either copy has a later version. The other copy is then older, and acting on it could undo what the later
+    // release did.
     for copy in [&first, &last] {
         if let Err(Invalid::Features(features)) = copy {
             return Err(LabelError::UnknownFeatures(*features));
@@ -322,7 +322,7 @@ fn choose(first: ReadCopy, last: ReadCopy) -> Result<Found, LabelError> {
     })
 }
 
-/// Rewrites the worse copy, if there is one, from the better one.
+/// Rewrites the worse copy, if there is one, from the better copy.
 ///
 /// # Errors
 /// [`LabelError::Io`].
@@ -343,29 +343,29 @@ fn log_repair(found: &Found, place: CopyPlace) {
     );
 }
 
-/// Reads the label and repairs it: what an agent does when it starts.
+/// Reads the label, checks that it belongs to `cluster`, and repairs it. An agent does this when it starts.
 ///
 /// # Errors
 /// [`LabelError`].
 pub async fn open(device: &Device, cluster: ClusterId) -> Result<Found, LabelError> {
     let mut found = read(device).await?;
-    // Nothing is written to a drive of somebody else.
+    // Nothing may be written to a drive that another cluster or program uses.
     found.label.expect_cluster(cluster)?;
     expect_no_foreign_data(device, &found).await?;
     repair(device, &mut found).await?;
     Ok(found)
 }
 
-/// Whether [`format()`] may overwrite what is there.
+/// Whether [`format()`] may overwrite the existing contents of a drive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Overwrite {
-    /// Labels and foreign data are lost: an operator said so.
+    /// Labels and foreign data are overwritten, at an operator's request.
     Forced,
     /// Only an empty drive is formatted.
     Refused,
 }
 
-/// Refuses a drive that has no label, and data where either copy would go.
+/// Checks that a drive without a label has only zeroes where the two copies would go.
 ///
 /// # Errors
 /// [`LabelError::Foreign`], [`LabelError::Io`].
@@ -381,8 +381,8 @@ pub async fn expect_empty(device: &Device) -> Result<(), LabelError> {
 /// Gives a drive its first label.
 ///
 /// # Errors
-/// [`LabelError::Formatted`], `Damaged`, `FutureVersion` and `Foreign` for a drive that is not empty, unless
-/// forced; nothing is written then. [`LabelError::Shrunk`] for a label of another size than the drive.
+/// [`LabelError::Formatted`], `Damaged`, `FutureVersion` and `Foreign` for a drive that is not empty, unless forced; nothing
+/// is written then. [`LabelError::Shrunk`] if the size in `label` exceeds that of the drive.
 pub async fn format(device: &Device, label: &Label, overwrite: Overwrite) -> Result<Found, LabelError> {
     let size_mib = device.info().bytes() / MIB;
     if u64::from(label.size_mib) > size_mib {
@@ -406,10 +406,10 @@ pub async fn format(device: &Device, label: &Label, overwrite: Overwrite) -> Res
         }
         expect_empty(device).await?;
     }
-    // Above whatever is there, so that an old copy never wins over a new one.
+    // The generation exceeds that of any existing label, so that an old copy never wins over a new copy.
     let generation = found.map_or(Ok(1), |found| generation_after(&found))?;
-    // File systems, partition tables and other products have their signatures at both ends, and whoever looks for them must
-    // find none.
+    // Erase the signatures that file systems, partition tables and other products keep at both ends, so that no probe finds
+    // any of them.
     let last_at = u64::from(label.size_mib) * MIB - MIB;
     write_zeroed(device, 0, MIB).await?;
     write_zeroed(device, last_at, device.info().bytes() - last_at).await?;
@@ -422,21 +422,21 @@ pub async fn format(device: &Device, label: &Label, overwrite: Overwrite) -> Res
     })
 }
 
-/// Changes the label of a drive to `label`: `found` is what was read or written last.
+/// Changes the label of a drive to `label`. `found` is the label that was last read or written.
 ///
 /// # Errors
 /// [`LabelError::Io`]: then the drive holds the old or the new label, and `found` has to be read again.
 pub async fn update(device: &Device, found: &mut Found, label: Label) -> Result<(), LabelError> {
     check_body(&label)?;
     let generation = generation_after(found)?;
-    // The worse copy first: until it is durable, the other one is the only whole one.
+    // Write the worse copy first. Until that write is durable, the other copy is the only intact one.
     let first = found.worse.unwrap_or(CopyPlace::First);
     if found.worse.is_some() {
         log_repair(found, first);
     }
     write_copy(device, &label, generation, first).await?;
     write_copy(device, &label, generation, first.other()).await?;
-    // The rest of a longer body would look like foreign data behind a damaged header.
+    // Zero the rest of a longer old body, which would look like foreign data if the header were damaged.
     let [old, new] =
         [&found.label, &label].map(|label| label.body.len().next_multiple_of(HEADER_BYTES) as u64);
     if new < old {
@@ -472,7 +472,7 @@ fn check_body(label: &Label) -> Result<(), LabelError> {
 async fn read_copy(device: &Device, at: u64, place: CopyPlace) -> Result<ReadCopy, BlockError> {
     let header = match read_bytes(device, at, HEADER_BYTES).await {
         Ok(block) => layout::decode_header(&block, place),
-        // A medium error is damage like any other: the other copy is there for it.
+        // A medium error counts as damage, so that the other copy is used.
         Err(BlockError::Unrecovered { .. }) => Err(Invalid::Damaged),
         Err(error) => return Err(error),
     };
@@ -508,14 +508,14 @@ async fn write_copy(
     let mut padded = AlignedBuf::zeroed(bytes.len().next_multiple_of(HEADER_BYTES));
     padded[..bytes.len()].copy_from_slice(&bytes);
     let padded = padded.freeze();
-    // Body before header: a copy that is cut off keeps its old header, which does not match the new body, or
-    // has no header at all.
+    // Write the body before the header. An interrupted write then leaves the old header, which does not match the new body,
+    // or no header at all.
     let header = padded.slice(..HEADER_BYTES);
     write_bytes(device, at + HEADER_BYTES as u64, padded.slice(HEADER_BYTES..)).await?;
     write_bytes(device, at, header).await
 }
 
-/// `len` bytes (whole blocks) from `at`, in as many transfers as the device needs.
+/// Reads `len` bytes (whole blocks) at offset `at`, in as many transfers as the device needs.
 async fn read_bytes(device: &Device, at: u64, len: usize) -> Result<Bytes, BlockError> {
     let info = device.info();
     let step = (info.transfer_bytes_max as usize).max(info.block_bytes as usize);

@@ -1,15 +1,15 @@
-//! A drive in memory, for tests, for benchmarks and for whoever needs a device without a medium.
+//! A drive in memory, for tests, benchmarks and other callers that need a device without a medium.
 //!
-//! It keeps the contract to the letter. Memory is taken in pieces of `CHUNK_BYTES` when a block in them is written
-//! first, and kept until the drive is dropped: what is written over and over costs no allocation. What was never
-//! written, or was deallocated, reads as zeroes.
+//! The drive keeps the crate's contract exactly. It allocates a chunk of `CHUNK_BYTES` when a block in that chunk is first
+//! written, and keeps the chunk until the drive is dropped, so overwrites cost no allocation. Blocks that were never
+//! written, or were deallocated, read as zeroes.
 //!
-//! A read is lent: answered with the drive's own memory, without a copy. What is lent never changes: a page that is
-//! overwritten while somebody holds it gets other memory, until it is overwritten again. Writes are copied in, so no
-//! receive buffer is kept alive by a drive. Measured: zero-copy reads give a target 15 % more reads at depth 128.
+//! A read lends the drive's own memory to the caller, without a copy. Lent memory never changes: a page that is overwritten
+//! while it is lent moves to a separate buffer, until it is overwritten again. Writes are copied in, so the drive keeps no
+//! receive buffer alive. Measured: zero-copy reads give a target 15 % more reads at depth 128.
 //!
-//! It does not survive its process; every completed write is as durable as any other, so it reports no
-//! volatile write cache.
+//! The data does not survive the process. No completed write is less durable than another, so the drive reports no volatile
+//! write cache.
 #![expect(
     unsafe_code,
     reason = "memory of which some pages are lent while others are written"
@@ -27,32 +27,32 @@ use crate::copy::{Stores, fetch_first};
 use crate::huge::HugeMemory;
 use crate::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
 
-/// Longest transfer, as of a file drive.
+/// Longest transfer, the same as for a drive on a file.
 const TRANSFER_BYTES_MAX: u32 = 1 << 20;
 
-/// Memory taken at a time. The system gives it page by page as it is touched.
+/// The unit of allocation. The kernel backs the memory page by page, as it is touched.
 const CHUNK_BYTES: usize = 8 << 20;
 
 const CHUNK_PAGES: usize = CHUNK_BYTES / BLOCK_BYTES;
 
 static ZERO_PAGE: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
-/// See the module.
+/// A block device that keeps its data in memory. See the module.
 pub struct MemoryDrive {
     info: DeviceInfo,
     stores: Stores,
-    /// By number: chunk n holds the bytes from n × [`CHUNK_BYTES`].
+    /// The allocated chunks by number. Chunk n holds the bytes from n × [`CHUNK_BYTES`].
     chunks: RefCell<BTreeMap<u64, Chunk>>,
 }
 
-/// A piece of the drive, of which some pages of [`BLOCK_BYTES`] hold data.
+/// An allocated part of the drive, divided into pages of [`BLOCK_BYTES`].
 struct Chunk {
     memory: Rc<Memory>,
-    /// One bit a page. A page that holds none reads as zeroes, whatever its memory has.
+    /// One bit for each page that holds data. Any other page reads as zeroes, whatever its memory contains.
     written: [u64; CHUNK_PAGES / 64],
     /// Pages that were overwritten while their memory was lent.
     moved: BTreeMap<usize, Bytes>,
-    /// Pages that may not be touched before [`Stores::settle`]: of page n the bit n modulo 64.
+    /// Pages with non-temporal stores pending, which need [`Stores::settle`] before any access. Page n has bit n modulo 64.
     unsettled: Cell<u64>,
 }
 
@@ -62,10 +62,10 @@ impl Drop for Chunk {
     }
 }
 
-/// The memory of a chunk, [`CHUNK_BYTES`] of it, and how often each page is lent. These counts are short, so that many
-/// of them share a line of the cache: every read and write all over the drive looks at one.
+/// The [`CHUNK_BYTES`] of memory of a chunk, and the number of loans of each page. A count is one byte, so that many counts
+/// share a cache line: every read and write, anywhere on the drive, accesses a count.
 ///
-/// Invariant: only the chunk's owner writes, and no page that is lent.
+/// Invariant: only the chunk's owner writes, and never to a page that is lent.
 struct Memory {
     pages: HugeMemory,
     stores: Stores,
@@ -85,17 +85,17 @@ impl Memory {
         self.lent[page].get() > 0
     }
 
-    /// The bytes of a range.
+    /// Returns the bytes in `range`.
     ///
     /// # Safety
-    /// Nothing in the range is written while the slice lives.
+    /// Nothing in the range may be written while the slice lives.
     unsafe fn bytes(&self, range: Range<usize>) -> &[u8] {
         assert!(range.start <= range.end && range.end <= CHUNK_BYTES);
-        // SAFETY: within the allocation, which is initialised; the rest is the caller's promise.
+        // SAFETY: the range is within the allocation, which is initialised. The caller guarantees that it is not written.
         unsafe { std::slice::from_raw_parts(self.pages.start().as_ptr().add(range.start), range.len()) }
     }
 
-    /// Fetches ahead the beginning of what is copied from or to `at` next, if that is here.
+    /// Prefetches the first bytes at `at` for the next copy, if `at` lies within this chunk.
     fn fetch_ahead(&self, at: usize) {
         if at < CHUNK_BYTES {
             fetch_first(self.pages.start().as_ptr().wrapping_add(at));
@@ -105,11 +105,11 @@ impl Memory {
     /// Copies `data` to `at`.
     ///
     /// # Safety
-    /// The caller is the chunk's owner, and no slice of what is written lives: no page of it is lent. It is not touched
-    /// before [`Stores::settle`].
+    /// The caller must be the chunk's owner, and no slice of the destination may exist, so none of its pages may be lent.
+    /// The destination must not be accessed before [`Stores::settle`].
     unsafe fn write(&self, at: usize, data: &[u8]) {
         assert!(at + data.len() <= CHUNK_BYTES);
-        // SAFETY: within the allocation; nobody else looks at it, by the caller's promise.
+        // SAFETY: the destination is within the allocation, and the caller guarantees exclusive access to it.
         unsafe {
             self.stores
                 .copy(data.as_ptr(), self.pages.start().as_ptr().add(at), data.len());
@@ -117,13 +117,13 @@ impl Memory {
     }
 }
 
-/// A range of pages that somebody reads.
+/// A range of a chunk that is lent to a reader.
 struct Lent {
     memory: Rc<Memory>,
     span: Span,
 }
 
-/// A range of a chunk's bytes in one word, so that what is lent is two, and moved in registers.
+/// A range of a chunk's bytes, packed into one word, so that a `Lent` has two words and is moved in registers.
 #[derive(Clone, Copy)]
 struct Span(u64);
 
@@ -140,7 +140,7 @@ impl Span {
 const _: () = assert!(CHUNK_BYTES <= u32::MAX as usize);
 
 impl Lent {
-    /// `None` if a page is lent as often as can be counted.
+    /// Lends `range`. Returns `None` if the loan count of one of its pages is at its maximum.
     fn new(memory: &Rc<Memory>, range: &Range<usize>) -> Option<Self> {
         let counts = &memory.lent[pages(range)];
         if counts.iter().any(|lent| lent.get() == u8::MAX) {
@@ -158,7 +158,7 @@ impl Lent {
 
 impl AsRef<[u8]> for Lent {
     fn as_ref(&self) -> &[u8] {
-        // SAFETY: the pages are counted as lent as long as this lives, so they are not written.
+        // SAFETY: the pages count as lent as long as `self` lives, so they are not written.
         unsafe { self.memory.bytes(self.span.range()) }
     }
 }
@@ -171,7 +171,7 @@ impl Drop for Lent {
     }
 }
 
-/// The pages that a range of bytes touches.
+/// Returns the pages that a range of bytes touches.
 fn pages(range: &Range<usize>) -> Range<usize> {
     range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES)
 }
@@ -186,7 +186,7 @@ impl Chunk {
         }
     }
 
-    /// Before anything is done with these pages.
+    /// Waits for any pending non-temporal stores to `pages`. Call it before every access to them.
     fn settle(&self, mut pages: Range<usize>) {
         let unsettled = self.unsettled.get();
         if unsettled != 0 && pages.any(|page| unsettled >> (page % 64) & 1 == 1) {
@@ -195,11 +195,11 @@ impl Chunk {
         }
     }
 
-    /// All of its memory touched.
+    /// Returns a chunk in which every page has been touched, so that its memory is resident.
     fn resident(stores: Stores) -> Self {
         let chunk = Self::new(stores);
         for page in 0..CHUNK_PAGES {
-            // SAFETY: it is new: nothing is lent.
+            // SAFETY: the chunk is new, so no page is lent.
             unsafe { chunk.memory.write(page * BLOCK_BYTES, &[0xff]) };
         }
         stores.settle();
@@ -210,7 +210,7 @@ impl Chunk {
         self.written[page / 64] >> (page % 64) & 1 == 1
     }
 
-    /// The range without a copy, if it lies in one piece, and has not been lent too often.
+    /// Returns the range without a copy. Returns `None` if its data is not contiguous in memory, or has too many loans.
     fn lend(&self, range: Range<usize>) -> Option<Bytes> {
         let mut touched = pages(&range);
         let first = touched.start;
@@ -229,7 +229,7 @@ impl Chunk {
             return None;
         }
         self.settle(pages(&range));
-        // It is copied soon, and copies fetch ahead all but their beginning.
+        // The data will be copied soon, and a copy prefetches all but its first bytes.
         self.memory.fetch_ahead(range.start);
         Lent::new(&self.memory, &range).map(Bytes::from_owner)
     }
@@ -247,14 +247,14 @@ impl Chunk {
                 piece.copy_from_slice(&moved[within..within + len]);
             } else {
                 self.settle(page..page + 1);
-                // SAFETY: only this thread writes, and not before the copy is made.
+                // SAFETY: only this thread writes to the chunk, and it does not write until the copy is made.
                 piece.copy_from_slice(unsafe { self.memory.bytes(at + done..at + done + len) });
             }
             done += len;
         }
     }
 
-    /// Copies `data` to `at`. Whether `more` follows it at once.
+    /// Copies `data` to `at`. `more` says that the bytes after it are written next.
     fn write(&mut self, at: usize, mut data: &[u8], more: bool) {
         let mut to = at;
         while !data.is_empty() {
@@ -274,14 +274,14 @@ impl Chunk {
             self.put(page, part);
             return;
         }
-        // Part of a page, which only 512-byte blocks can ask for.
+        // A partial page, which occurs only with 512-byte blocks.
         let mut whole = [0; BLOCK_BYTES];
         self.read(page * BLOCK_BYTES, &mut whole);
         whole[within..within + part.len()].copy_from_slice(part);
         self.put(page, &whole);
     }
 
-    /// Gives a page its bytes.
+    /// Overwrites a whole page with `bytes`.
     fn put(&mut self, page: usize, bytes: &[u8]) {
         self.written[page / 64] |= 1 << (page % 64);
         if self.memory.is_lent(page) {
@@ -290,7 +290,7 @@ impl Chunk {
             self.moved.insert(page, copy.freeze());
         } else {
             self.settle(page..page + 1);
-            // SAFETY: the page is not lent, and this thread, which would lend it, is here.
+            // SAFETY: the page is not lent, and only this thread could lend it.
             unsafe { self.memory.write(page * BLOCK_BYTES, bytes) };
             if self.memory.stores == Stores::Streamed {
                 self.unsettled.set(self.unsettled.get() | 1 << (page % 64));
@@ -317,13 +317,13 @@ impl Chunk {
 }
 
 impl MemoryDrive {
-    /// A drive of `blocks` blocks of `block_bytes` (512 or 4096) bytes, all zeroes.
+    /// Returns a drive of `blocks` blocks of `block_bytes` (512 or 4096) bytes, which read as zeroes.
     ///
     /// # Panics
-    /// If `block_bytes` is neither.
+    /// If `block_bytes` is neither 512 nor 4096.
     #[must_use]
     pub fn new(block_bytes: u32, blocks: u64) -> Rc<Self> {
-        // What is written of it may well be small.
+        // The part of the drive that gets written may be small enough for the CPU's caches.
         Self::with_stores(block_bytes, blocks, Stores::Cached)
     }
 
@@ -345,14 +345,14 @@ impl MemoryDrive {
         })
     }
 
-    /// The same as a [`Device`], with 4096-byte blocks.
+    /// Returns a drive of `bytes` bytes with 4096-byte blocks, as a [`Device`].
     #[must_use]
     pub fn device(bytes: u64) -> Device {
         Self::new(4096, bytes / BLOCK_BYTES as u64)
     }
 
-    /// The same with all of its memory taken, and touched, at once: for measurements, in which the first write of a
-    /// block should cost what every other one does.
+    /// Like `device`, but allocates and touches all memory at once. This is for benchmarks, in which the first write of a
+    /// block should cost the same as any later write.
     #[must_use]
     pub fn preallocated(bytes: u64) -> Device {
         let stores = Stores::into_memory_of(bytes);
@@ -365,7 +365,7 @@ impl MemoryDrive {
         drive
     }
 
-    /// Bytes that hold data, counted in pages.
+    /// Returns the bytes that hold data, counted in whole pages.
     #[must_use]
     pub fn written_bytes(&self) -> u64 {
         let chunks = self.chunks.borrow();
@@ -449,7 +449,7 @@ impl MemoryDrive {
     }
 }
 
-/// Number of the chunk that has a byte of the drive, and where in it.
+/// Returns the number of the chunk that holds a byte of the drive, and the byte's offset in that chunk.
 fn place(byte: u64) -> (u64, usize) {
     let chunk = CHUNK_BYTES as u64;
     (byte / chunk, (byte % chunk) as usize)
@@ -530,7 +530,7 @@ mod tests {
             write(byte).await.unwrap();
             assert!(lent.iter().all(|found| *found == 1));
             assert!(whole(byte).await);
-            // One page alone is lent from where it lies now.
+            // A read of a single page is lent from the page's present location.
             let page = drive.read(range(10, 1)).await.unwrap();
             assert!(page.iter().all(|found| *found == byte));
         }

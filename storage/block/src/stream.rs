@@ -1,7 +1,8 @@
 //! The byte stream under an NVMe/TCP queue pair: a TCP socket, or a layer such as TLS or a QUIC stream.
 //!
-//! The rules against ghost writes (`docs/design/multipath.md`) ask whether anything is still unread and whether the peer
-//! has closed the connection. `AsyncRead` can answer neither for a layer that buffers, so [`ByteStream`] has both.
+//! The rules against ghost writes (`docs/design/multipath.md`) need to know whether any bytes are unread, and whether the
+//! peer has closed the connection. `AsyncRead` reports neither for a layer that buffers, so [`ByteStream`] has methods for
+//! both.
 
 mod lending;
 
@@ -23,21 +24,21 @@ pub use lending::{LendingStream, send_queue};
 
 /// An ordered, reliable stream of bytes in both directions, driven by one task.
 pub trait ByteStream {
-    /// Ready if [`Self::poll_receive`] may have something. The caller takes a buffer only then.
+    /// Ready if [`Self::poll_receive`] may return bytes. The caller allocates a receive buffer only then.
     ///
     /// # Errors
     /// The stream is broken.
     fn poll_receive_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
 
-    /// Appends to `buffer`, within its capacity, and returns how many bytes: 0 at the end of the stream. Pending means
-    /// that no layer holds bytes that it could return.
+    /// Appends received bytes to `buffer`, within its capacity, and returns their number: 0 at the end of the stream.
+    /// Pending means that no layer holds bytes that it could return.
     ///
     /// # Errors
     /// The stream is broken.
     fn poll_receive(&mut self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>>;
 
-    /// Tries up to `attempts` times to receive without waiting for the event queue, and returns whether it appended
-    /// anything. This only saves latency.
+    /// Tries up to `attempts` times to receive without waiting for the event queue, and returns whether it appended any
+    /// bytes. This is only an optimisation for latency.
     ///
     /// # Errors
     /// The stream is broken.
@@ -45,22 +46,22 @@ pub trait ByteStream {
         Ok(false)
     }
 
-    /// Whether every byte that has reached this machine has been returned. It asks the kernel, and counts what a layer
-    /// holds, such as an incomplete TLS record.
+    /// Whether every byte that has reached this machine has been returned to the caller. This asks the kernel, and also
+    /// counts the bytes that a layer holds, such as an incomplete TLS record.
     fn is_drained(&mut self, cx: &mut Context<'_>) -> bool;
 
     /// Whether the peer has closed the connection, even if unread bytes precede the close. With `ask_kernel` the result
     /// is current; without, it may be as old as the last poll of the event queue.
     fn is_closed_by_peer(&mut self, cx: &mut Context<'_>, ask_kernel: bool) -> bool;
 
-    /// Takes a prefix of `slices` and returns its length. Those bytes count as sent: they may reach the peer. No other
-    /// byte of `slices` may, so a layer must not encrypt or keep more than it reports.
+    /// Accepts a prefix of `slices` and returns its length. The accepted bytes count as sent: they may reach the peer. No
+    /// other byte of `slices` may reach the peer, so a layer must not encrypt or keep more bytes than it reports.
     ///
     /// # Errors
     /// The stream is broken.
     fn poll_send(&mut self, cx: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>>;
 
-    /// Ready when the bytes that were taken leave without further calls.
+    /// Ready when all accepted bytes will be sent without further calls.
     ///
     /// # Errors
     /// The stream is broken.
@@ -68,7 +69,7 @@ pub trait ByteStream {
         Poll::Ready(Ok(()))
     }
 
-    /// Whether the stream has carried nearly all that it can. Its user should finish its commands and close it.
+    /// Whether the stream is near the limit of what it may carry. The caller should then finish its commands and close it.
     fn is_exhausted(&self) -> bool {
         false
     }
@@ -76,15 +77,15 @@ pub trait ByteStream {
     /// Ends the sending direction after the bytes that were flushed.
     fn close_write(&mut self);
 
-    /// Makes the drop of the stream discard whatever has not been delivered yet.
+    /// Arranges that dropping the stream discards all bytes that have not been delivered yet.
     fn abort(&mut self);
 
-    /// Prepares the stream for another thread. `None`, and the end of the stream, if it is bound to this one.
+    /// Prepares the stream for a move to another thread. If the stream is bound to this thread, drops it and returns `None`.
     fn detach(self: Box<Self>) -> Option<Detached> {
         None
     }
 
-    /// Returns the stream as one that another thread may borrow, if it is such a one.
+    /// Returns `None` unless another thread can borrow this stream.
     fn as_portable(&mut self) -> Option<&mut dyn Portable> {
         None
     }
@@ -92,10 +93,10 @@ pub trait ByteStream {
 
 /// A stream on a TCP socket of its own, on which any thread may send and receive.
 pub trait Portable: ByteStream + Send {
-    /// Returns its socket.
+    /// Returns the stream's socket.
     fn descriptor(&self) -> BorrowedFd<'_>;
 
-    /// Does [`ByteStream::poll_receive`] into the front of `spare`.
+    /// Like [`ByteStream::poll_receive`], but receives into the front of `spare`.
     ///
     /// # Errors
     /// The stream is broken.
@@ -112,13 +113,13 @@ pub trait Portable: ByteStream + Send {
     }
 }
 
-/// Asks the kernel whether the peer has closed the connection. After an error that is unknown, and the next read reports it.
+/// Asks the kernel whether the peer has closed the connection. Returns `false` on an error, which the next read reports.
 fn has_hung_up(socket: impl AsFd) -> bool {
     let mut polled = [PollFd::new(&socket, PollFlags::RDHUP)];
     event::poll(&mut polled, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
 }
 
-/// Returns a stream that is driven by the runtime of the thread that calls it.
+/// A stream on its way to another thread. Calling the closure attaches the stream to the calling thread's runtime.
 pub type Detached = Box<dyn FnOnce() -> io::Result<Stream> + Send>;
 
 /// Implements [`ByteStream::detach`] for a layer whose only tie to its runtime is the socket that `socket_of` returns.
@@ -204,7 +205,7 @@ pub enum Stream {
 }
 
 impl Stream {
-    /// As [`ByteStream::detach`].
+    /// Prepares the stream for a move to another thread, like [`ByteStream::detach`].
     #[must_use]
     pub fn into_detached(self) -> Option<Detached> {
         match self {

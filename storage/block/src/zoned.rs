@@ -1,13 +1,14 @@
 //! Presents a zoned drive as a device with Weft's layout: a label at each end, and chunks between them
 //! (`docs/design/zones.md`).
 //!
-//! The two MiB of the labels take any write, and are kept in a [`log`]. A chunk lies in consecutive zones, and departs from the
-//! crate's contract:
+//! The two MiB of the labels accept writes in any order, and are stored in a [`log`]. A chunk lies in consecutive zones, and
+//! departs from the crate's contract:
 //!
-//! - Its blocks are written once, in ascending order. Writes in flight are sorted, and a gap is filled with zeroes. A write behind
-//!   the write pointer fails with [`BlockError::CapacityExceeded`].
-//! - A Deallocate of the whole chunk resets it. One of only its end finishes it: it keeps its data, and takes no more.
-//! - Its state is shared by all threads, under a lock.
+//! - A chunk's blocks are written once, in ascending order. Writes in flight are sorted, and a gap is filled with zeroes. A
+//!   write below the write pointer fails with [`BlockError::CapacityExceeded`].
+//! - A Deallocate of the whole chunk resets the chunk's zones. A Deallocate of only the chunk's end finishes them: the chunk
+//!   keeps its data, and accepts no more writes.
+//! - All threads share a chunk's state, under a lock.
 
 mod layout;
 pub mod log;
@@ -40,39 +41,39 @@ const BLOCK: u64 = BLOCK_BYTES as u64;
 /// One zone, as its drive reports it. Sizes are in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Zone {
-    /// Its offset on the drive.
+    /// The zone's offset on the drive.
     pub start: u64,
     /// The distance to the next zone.
     pub length: u64,
-    /// The part of that which can be written.
+    /// The part of `length` that can be written.
     pub capacity: u64,
-    /// Its state.
+    /// The zone's state.
     pub condition: Condition,
 }
 
 /// The state of a zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// It takes writes anywhere.
+    /// The zone accepts writes anywhere.
     Conventional,
-    /// It takes its next write after so many bytes. Unless that is 0, it counts against the drive's limits.
+    /// The zone's write pointer is at this byte offset. Unless the offset is 0, the zone counts against the drive's limits.
     Written(u64),
-    /// It takes no write before a reset.
+    /// The zone accepts no write until it is reset.
     Full,
-    /// It is read-only or offline.
+    /// The zone is read-only or offline.
     Failed,
 }
 
-/// A command of zone management.
+/// A zone management command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ZoneAction {
     /// Empties the zone.
     Reset,
-    /// Makes it full.
+    /// Makes the zone full.
     Finish,
 }
 
-/// A device with zones. Its reads and writes follow the rules of those.
+/// A raw device with zones. Its reads and writes must follow the rules of zones.
 pub trait ZonedDevice: BlockDevice {
     /// Applies `action` to the zone of `length` bytes at byte `start`.
     fn manage(&self, action: ZoneAction, start: u64, length: u64) -> Io<()>;
@@ -81,15 +82,15 @@ pub trait ZonedDevice: BlockDevice {
 /// Why a zoned drive cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Its zones do not suit Weft.
+    /// The drive's zones do not suit Weft.
     #[error(transparent)]
     Unsuitable(#[from] Unsuitable),
-    /// Its log cannot be read.
+    /// The log of the drive's labels cannot be read.
     #[error("its first zones cannot be read: {0}")]
     Io(#[from] BlockError),
 }
 
-/// What the threads that use one zoned drive share.
+/// The state of one zoned drive, which all threads that use the drive share.
 pub struct ZonedState {
     layout: Layout,
     pointers: Arc<Pointers>,
@@ -97,7 +98,7 @@ pub struct ZonedState {
 }
 
 impl ZonedState {
-    /// Reads the log of a drive that reports `zones`, of which `open_max` may be partly written. Writes nothing.
+    /// Reads the label log of a drive that reports `zones`, of which `open_max` may be partly written. Writes nothing.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -120,13 +121,13 @@ impl ZonedState {
         }))
     }
 
-    /// Returns how the drive is divided.
+    /// Returns the drive's zone layout.
     #[must_use]
     pub fn zones(&self) -> Zones {
         self.layout.describe()
     }
 
-    /// Returns the offset on the drive from which on it holds chunks.
+    /// Returns the offset on the drive at which the chunks start.
     pub(crate) fn data_start(&self) -> u64 {
         self.layout.data_start()
     }
@@ -159,7 +160,7 @@ impl Inner {
         }
     }
 
-    /// Queues a write of one part, and returns the step that does it.
+    /// Queues the write of one part, and returns the future that performs it.
     fn write(self: &Rc<Self>, part: Part, data: Vec<Bytes>) -> Step {
         let this = Rc::clone(self);
         let Place::Chunk(sequence) = part.place else {
@@ -178,7 +179,7 @@ impl Inner {
         })
     }
 
-    /// Queues `action` for a whole chunk, and returns the step that does it.
+    /// Queues `action` for a whole chunk, and returns the future that performs it.
     fn manage(self: &Rc<Self>, sequence: usize, action: ZoneAction) -> Step {
         let this = Rc::clone(self);
         let queued = self.state.pointers.enqueue_action(sequence);
@@ -250,7 +251,8 @@ impl BlockDevice for Zoned {
         }
         let Inner { state, raw } = &*self.0;
         let has_label = state.layout.parts(range).any(|part| part.place == Place::Labels);
-        // Labels are in memory, but engines read them to learn whether a drive responds. One that is gone fails any read.
+        // Labels are served from memory, but engines read them to learn whether a drive responds. So a read of a label also
+        // probes the drive. On a drive that is gone, even an empty read fails.
         let probe = if has_label {
             self.0.sequences().probe()
         } else {

@@ -1,8 +1,8 @@
-//! What takes a process of its own: a lock that outlives nobody, a process that may have no ring, and one for which a
-//! drive hangs.
+//! Tests of drives that need a separate process: the lock of a killed process, a process that cannot create an io_uring, and
+//! a process for which a drive hangs.
 //!
-//! A test that needs a child process runs this binary again with its own name. [`DRIVE`] tells the test that it is the
-//! child.
+//! A test that needs a child process runs this binary again, with the test's own name as the filter. [`DRIVE`] tells the
+//! test that it is the child.
 #![expect(clippy::unwrap_used, reason = "the helpers of tests are tests")]
 
 use std::io::{BufRead, BufReader};
@@ -19,7 +19,7 @@ use weft_proto::units::{Lba, LbaRange};
 /// Environment variable with the path of the drive. It is set only in a child.
 const DRIVE: &str = "WEFT_TEST_DRIVE";
 
-/// What a child says once its drive is open and works.
+/// The line that a child prints once its drive is open and works.
 const WORKS: &str = "the drive works";
 
 fn run<T>(test: impl Future<Output = T>) -> T {
@@ -34,12 +34,12 @@ fn drive_file() -> (TempDir, PathBuf) {
     (folder, path)
 }
 
-/// A child, which does not outlive its test.
+/// A child process, which is killed when the test drops it.
 struct Running(Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The child may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -105,7 +105,7 @@ fn a_killed_agents_drives_are_free_for_the_next_one() {
         };
         let refused = Drive::open(&path, at_once).await.err().unwrap();
         assert!(matches!(refused, DriveError::Locked { .. }), "{refused}");
-        // SIGKILL, with writes in the kernel.
+        // SIGKILL, while the child has writes in flight.
         writer.0.kill().unwrap();
         let patient = DriveOptions {
             lock_wait: Duration::from_secs(60),
@@ -123,10 +123,10 @@ fn a_killed_agents_drives_are_free_for_the_next_one() {
     });
 }
 
-/// Child: may open the drive's file and nothing more, so that there is no descriptor for a ring.
+/// Child: limits its descriptors so that it can open the drive's file, but cannot create an io_uring.
 fn write_without_a_ring(path: &Path) {
     run(async {
-        // The lowest descriptor that is free is the file's.
+        // The drive's file will get the lowest free descriptor.
         let next = std::fs::File::open("/dev/null").unwrap();
         let limit = std::os::fd::AsRawFd::as_raw_fd(&next) as u64 + 1;
         drop(next);
@@ -153,8 +153,7 @@ fn without_a_ring_a_drive_works_through_threads() {
     assert_eq!(std::fs::read(&path).unwrap()[4096], 7);
 }
 
-/// A raw drive that hangs, for those processes that are to see it so: a loop device of which they are given a few bytes
-/// a second.
+/// A raw drive that hangs for the processes of one cgroup: a loop device that blkio throttles to a few bytes per second.
 struct HungDrive {
     device: PathBuf,
     group: PathBuf,
@@ -162,7 +161,7 @@ struct HungDrive {
 }
 
 impl HungDrive {
-    /// Panics if it cannot create the loop device or the cgroup.
+    /// Panics if the loop device or the cgroup cannot be created.
     fn new(bytes_per_second: u64) -> Self {
         let (folder, file) = drive_file();
         let attached = Command::new("losetup")
@@ -187,13 +186,13 @@ impl HungDrive {
         hung
     }
 
-    /// Those for whom `device` hangs.
+    /// Returns the cgroup of the processes for which `device` hangs.
     fn group(device: &Path) -> PathBuf {
         let name = device.file_name().unwrap().to_str().unwrap();
         Path::new("/sys/fs/cgroup/blkio").join(format!("weft-block-{name}"))
     }
 
-    /// 0 is no limit.
+    /// Sets the limit for reads. 0 means no limit.
     fn limit(&self, bytes_per_second: u64) -> std::io::Result<()> {
         self.throttle("read", bytes_per_second)
     }
@@ -208,7 +207,7 @@ impl HungDrive {
         )
     }
 
-    /// A process that reads the drive through the page cache, as udev and blkid do, and waits for it.
+    /// Starts a process that reads the drive through the page cache, as udev and blkid do. Returns once that process blocks.
     fn reader(&self) -> Running {
         let script = r#"echo $$ > "$0/cgroup.procs" && exec dd if="$1" of=/dev/null bs=4096 count=1"#;
         let reader = Command::new("sh")
@@ -231,7 +230,7 @@ impl HungDrive {
 
 impl Drop for HungDrive {
     fn drop(&mut self) {
-        // What is not there any more needs no end. A group can be removed once its last process is gone.
+        // Errors are ignored: what is missing needs no cleanup. A cgroup can be removed once its last process has exited.
         let _ = self.limit(0);
         let _ = self.throttle("write", 0);
         for _ in 0..1000 {
@@ -246,7 +245,7 @@ impl Drop for HungDrive {
     }
 }
 
-/// Whether a reader is in the middle of its read.
+/// Whether a reader is blocked in its read.
 fn waits_for_a_drive(reader: &Running) -> bool {
     let state = std::fs::read_to_string(format!("/proc/{}/stat", reader.0.id()));
     state.unwrap().contains("(dd) D")
@@ -269,14 +268,14 @@ fn a_drive_is_opened_without_waiting_for_it() {
     let reader = hung.reader();
     let _opener = child("a_drive_is_opened_without_waiting_for_it", &hung.device);
     assert!(waits_for_a_drive(&reader), "it took as long as to read the drive");
-    // Before the reader is waited for.
+    // Lift the limit before dropping the reader, which waits for the process.
     hung.limit(0).unwrap();
 }
 
 #[test]
 #[ignore = "needs root and the blkio controller of cgroup v1"]
 fn a_look_at_a_drive_does_not_wait_for_those_that_it_keeps_waiting() {
-    // What a reader asks for takes a minute.
+    // At this rate, the reader's request takes a minute.
     let hung = HungDrive::new(256);
     run(async {
         let options = DriveOptions {
@@ -290,7 +289,7 @@ fn a_look_at_a_drive_does_not_wait_for_those_that_it_keeps_waiting() {
             waits_for_a_drive(&reader),
             "this thread has waited as long as the reader"
         );
-        // Before the reader is waited for.
+        // Lift the limit before dropping the reader, which waits for the process.
         hung.limit(0).unwrap();
     });
 }
@@ -319,7 +318,7 @@ fn a_block_device_has_no_flock_and_stays_locked_until_a_killed_agents_write_has_
     hung.throttle("write", 256).unwrap();
     let test = "a_block_device_has_no_flock_and_stays_locked_until_a_killed_agents_write_has_ended";
     let mut writer = child(test, &hung.device);
-    // As udev does before it probes a device.
+    // udev takes this lock before it probes a device.
     let is_probed = std::fs::File::open(&hung.device).unwrap().try_lock_shared();
     writer.0.kill().unwrap();
     run(async {

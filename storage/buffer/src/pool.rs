@@ -1,7 +1,7 @@
-//! Small pieces of memory that wait for their next use, in one list for each size and thread.
+//! An allocator for small buffers, with one free list for each size class and thread.
 //!
-//! What was given back last is taken first: it is the likeliest to be in a cache. A general allocator goes through all
-//! of a page before it uses anything again, and payloads have pushed that page out of the caches by then.
+//! The buffer that was freed last is reused first, because it is the likeliest to be in a CPU cache. A general allocator
+//! uses up a whole page before it reuses a buffer, and by then payloads have pushed that page out of the caches.
 #![expect(unsafe_code, reason = "an allocator")]
 
 use std::alloc::Layout;
@@ -10,21 +10,21 @@ use std::ptr::NonNull;
 
 use allocator_api2::alloc::{AllocError, Allocator, Global};
 
-/// Size and alignment of the smallest pieces. Each further class is twice as large.
+/// Size of the smallest class, and alignment of every class. Each further class is twice as large.
 const PIECE_BYTES_MIN: usize = 32;
 
-/// Up to 32 KiB: the lists of the longest command and of the widest stripe fit.
+/// The classes reach 32 KiB, which fits the lists of the longest command and of the widest stripe.
 const CLASS_COUNT: usize = 11;
 
-/// Memory that a thread keeps of each class. A guess: some thousand commands that wait. None for the fuzzer, which has
-/// to see all that an input takes.
+/// Most free memory that a thread keeps in each class. A guess: enough for a few thousand waiting commands. Fuzzing builds
+/// keep none, because the fuzzer has to see every allocation that an input causes.
 const KEPT_BYTES_MAX: usize = if cfg!(fuzzing) { 0 } else { 1 << 20 };
 
-/// The pool of whichever thread asks, as an allocator. What it has not, or has too much of, is the global one's affair.
+/// The calling thread's pool, as an allocator. The global allocator supplies what the pool lacks, and takes its surplus.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Pool;
 
-/// A piece that nobody uses: its first bytes lead to the next one.
+/// A free buffer. Its first bytes point to the next free buffer.
 struct Free(Option<NonNull<Free>>);
 
 struct FreeList {
@@ -32,15 +32,15 @@ struct FreeList {
     len: Cell<usize>,
 }
 
-/// By class.
+/// The free lists of one thread, indexed by size class.
 struct FreeLists([FreeList; CLASS_COUNT]);
 
 thread_local! {
     static FREE: FreeLists = const { FreeLists([const { FreeList::new() }; CLASS_COUNT]) };
 }
 
-/// The class of the smallest pieces that hold `layout`. None for no bytes: a box gives those back without having asked
-/// for them.
+/// Returns the smallest class that holds `layout`, if any. A size of 0 has no class, because a box deallocates zero bytes
+/// without having allocated them.
 #[inline]
 fn class_of(layout: Layout) -> Option<usize> {
     let class = layout
@@ -59,20 +59,20 @@ fn layout_of(class: usize) -> Layout {
 #[cold]
 fn new_piece(class: usize) -> Result<NonNull<u8>, AllocError> {
     let piece = Global.allocate(layout_of(class))?.cast::<u8>();
-    // For `deallocate`.
+    // `deallocate` restores the pointer with this provenance.
     piece.expose_provenance();
     Ok(piece)
 }
 
-// SAFETY: each piece is an allocation of its own from the global allocator, which outlives every thread, and is either
-// handed out or on one list. Exactly the size that was asked for is handed out, so it comes back with the same layout.
+// SAFETY: each buffer is a separate allocation of the global allocator, which outlives every thread. A buffer is either
+// handed out or on one free list. Exactly the requested size is handed out, so the buffer comes back with the same layout.
 unsafe impl Allocator for Pool {
     #[inline]
     fn allocate(&self, layout: Layout) -> Result<NonNull<[u8]>, AllocError> {
         let Some(class) = class_of(layout) else {
             return Global.allocate(layout);
         };
-        // `try_with`, here and below: memory is taken and given back while a thread ends, too.
+        // `try_with`, here and in `deallocate`, because memory is also allocated and freed while a thread exits.
         let piece = match FREE.try_with(|free| free.0[class].pop()) {
             Ok(Some(piece)) => piece,
             Ok(None) | Err(_) => new_piece(class)?,
@@ -83,15 +83,15 @@ unsafe impl Allocator for Pool {
     #[inline]
     unsafe fn deallocate(&self, piece: NonNull<u8>, layout: Layout) {
         let Some(class) = class_of(layout) else {
-            // SAFETY: `allocate` took it from there, with this layout.
+            // SAFETY: `allocate` took the memory from the global allocator, with this layout.
             return unsafe { Global.deallocate(piece, layout) };
         };
-        // The caller's pointer may be good for its own bytes only, and the next one may want more of the piece.
+        // The caller's pointer may have provenance only for the requested bytes, and the buffer's next user may need more.
         let piece = NonNull::with_exposed_provenance(piece.addr());
         let len_max = (KEPT_BYTES_MAX / PIECE_BYTES_MIN) >> class;
-        // SAFETY: it is of this class, and the caller gives it up.
+        // SAFETY: the buffer is of this class, and the caller no longer uses it.
         if FREE.try_with(|free| unsafe { free.0[class].push(piece, len_max) }) != Ok(true) {
-            // SAFETY: `allocate` took it from there, with the layout of its class.
+            // SAFETY: `allocate` took the buffer from the global allocator, with the layout of its class.
             unsafe { Global.deallocate(piece, layout_of(class)) };
         }
     }
@@ -108,7 +108,7 @@ impl FreeList {
     #[inline]
     fn pop(&self) -> Option<NonNull<u8>> {
         let first = self.first.get()?;
-        // SAFETY: `push` wrote it, and nobody has had it since.
+        // SAFETY: `push` wrote a `Free` to the buffer, which has not been handed out since.
         let Free(next) = unsafe { first.read() };
         self.first.set(next);
         fetch(next);
@@ -116,30 +116,30 @@ impl FreeList {
         Some(first.cast())
     }
 
-    /// Keeps `piece` unless there are `len_max`, and answers whether it did.
+    /// Adds `piece` to the list unless the list has `len_max` buffers. Returns whether it was added.
     ///
     /// # Safety
-    /// It has the layout of this list's class, and nobody uses it.
+    /// `piece` must have the layout of this list's class, and must no longer be in use.
     #[inline]
     unsafe fn push(&self, piece: NonNull<u8>, len_max: usize) -> bool {
         if self.len.get() == len_max {
             return false;
         }
         let piece = piece.cast();
-        // SAFETY: the caller's promise; every class has room and alignment for a pointer.
+        // SAFETY: the caller hands over the buffer, and every class has the size and alignment for a pointer.
         unsafe { piece.write(Free(self.first.replace(Some(piece)))) };
         self.len.set(self.len.get() + 1);
         true
     }
 }
 
-/// Asks for the piece that is taken next. One that has left the caches would be waited for then, to find the one after it.
+/// Prefetches the buffer that is allocated next. Otherwise, reading that buffer's link in `pop` could stall on a cache miss.
 #[inline]
 fn fetch(piece: Option<NonNull<Free>>) {
     #[cfg(target_arch = "x86_64")]
     if let Some(piece) = piece {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-        // SAFETY: every such processor has the instruction, which reads nothing.
+        // SAFETY: every x86-64 processor has this instruction, and a prefetch never faults.
         unsafe { _mm_prefetch::<_MM_HINT_T0>(piece.as_ptr().cast()) };
     }
     #[cfg(not(target_arch = "x86_64"))]
@@ -150,7 +150,7 @@ impl Drop for FreeLists {
     fn drop(&mut self) {
         for (class, list) in self.0.iter().enumerate() {
             while let Some(piece) = list.pop() {
-                // SAFETY: `allocate` took it from there, with the layout of its class.
+                // SAFETY: `allocate` took the buffer from the global allocator, with the layout of its class.
                 unsafe { Global.deallocate(piece, layout_of(class)) };
             }
         }

@@ -1,11 +1,11 @@
-//! Filters: code of a third party that observes, refuses or transforms the blocks of a volume. The guide is
+//! Filters: third-party code that observes, refuses or transforms the blocks of a volume. The guide is
 //! `docs/operating/filters.md`.
 //!
-//! A filter implements [`Filter`], and is described by a [`Factory`], which its program passes to
-//! `weft_node::main_with_filters`. Its tests call [`conformance`].
+//! A filter implements [`Filter`], and is described by a [`Factory`], which the third party's binary passes to
+//! `weft_node::main_with_filters`. The filter's tests call [`conformance`].
 //!
-//! Architecture invariant: a filter never holds a command. Its methods are synchronous and Weft does the I/O, so it cannot
-//! reorder writes, acknowledge one early, or serve a read without the volume's lease.
+//! Architecture invariant: a filter never holds a command. Its methods are synchronous and Weft does the I/O, so a filter
+//! cannot reorder writes, acknowledge a write early, or serve a read without the volume's lease.
 //!
 //! ```
 //! use weft_filter::{Access, Factory, Filter, Setup, Verdict};
@@ -41,24 +41,24 @@ pub const BLOCK_BYTES: usize = 4096;
 /// The contents of one block.
 pub type Block = [u8; BLOCK_BYTES];
 
-/// One volume's filter, on the thread that serves the volume. It is created again whenever the volume gets an owner, so it
-/// has no durable state. No method may block or panic.
+/// One volume's filter, which runs on the thread that serves the volume. Weft creates the filter again whenever the volume
+/// gets an owner, so a filter has no durable state. No method may block or panic.
 pub trait Filter {
-    /// Is called before each command, and decides whether that runs.
+    /// Decides whether a command may run. Weft calls this before each command.
     fn admit(&self, _access: &Access) -> Verdict {
         Verdict::Allow
     }
 
-    /// Whether [`Self::encode`] changes blocks. Weft copies each block for a filter that does.
+    /// Whether [`Self::encode`] changes blocks. If so, Weft copies each block for the filter.
     fn transforms(&self) -> bool {
         false
     }
 
-    /// Turns the contents of block `number` into what is stored. The result may depend on nothing but those two and the
-    /// filter's [`Setup::parameters`].
+    /// Transforms the contents of block `number` into the bytes to store. The result may depend only on the contents, the
+    /// number and the filter's [`Setup::parameters`].
     fn encode(&self, _number: u64, _block: &mut Block) {}
 
-    /// Undoes [`Self::encode`], which in turn undoes this, for any contents.
+    /// Undoes [`Self::encode`]. For any contents, `encode` must also undo `decode`.
     fn decode(&self, _number: u64, _block: &mut Block) {}
 
     /// Returns the names and values that `weft filter show` prints.
@@ -71,18 +71,18 @@ pub trait Filter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Access {
-    /// What it does.
+    /// What the command does.
     pub operation: Operation,
-    /// Its first block.
+    /// The first block that the command accesses.
     pub first_block: u64,
-    /// The number of its blocks, at least one.
+    /// The number of blocks that the command accesses, at least one.
     pub blocks: u64,
-    /// It reads a snapshot, for a host, a clone, an export or a backup.
+    /// Whether the command reads a snapshot, for a host, a clone, an export or a backup.
     pub is_of_snapshot: bool,
 }
 
 impl Access {
-    /// Returns an access to the volume itself.
+    /// Returns an access to the volume itself, not to a snapshot.
     #[must_use]
     pub fn new(operation: Operation, first_block: u64, blocks: u64) -> Self {
         Self {
@@ -98,16 +98,16 @@ impl Access {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Operation {
-    /// Reads them.
+    /// Reads the blocks.
     Read,
-    /// Writes them.
+    /// Writes the blocks.
     Write,
-    /// Zeroes or deallocates them.
+    /// Zeroes or deallocates the blocks.
     Zero,
 }
 
 impl Operation {
-    /// Whether it may change the blocks.
+    /// Whether the operation may change the blocks.
     #[must_use]
     pub fn changes_data(self) -> bool {
         self != Self::Read
@@ -117,26 +117,26 @@ impl Operation {
 /// A filter's decision about a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It runs, unless another filter refuses it.
+    /// The command runs, unless another filter refuses it.
     Allow,
-    /// It has no effect. The host gets Namespace Is Write Protected for a change, and a read error for a read.
+    /// The command has no effect. The host gets Namespace Is Write Protected for a change, and a read error for a read.
     Refuse,
 }
 
-/// Creates a filter, or says why it cannot: the parameter, its value and the way out. It may run on a data thread, and every
-/// agent tries it every few seconds, so it may at most read a small local file.
+/// Creates a filter, or returns an error that names the parameter, its value and the remedy. The function may run on a data
+/// thread, and every agent calls it every few seconds, so it may at most read a small local file.
 pub type Create = fn(&Setup) -> Result<Box<dyn Filter>, String>;
 
 /// One version of one filter.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Factory {
-    /// Its name in `--filter`: up to 32 lower-case letters, digits and `-`.
+    /// The filter's name in `--filter`: up to 32 lower-case letters, digits and `-`.
     pub name: &'static str,
-    /// A volume keeps the version with which it was created, and only that version serves it. Any change of what
-    /// [`Filter::encode`] stores needs a new one.
+    /// The filter's version. A volume keeps the version with which it was created, and only that version serves the volume.
+    /// Any change to the output of [`Filter::encode`] needs a new version.
     pub version: u32,
-    /// Creates it for one volume.
+    /// Creates the filter for one volume.
     pub create: Create,
 }
 
@@ -152,13 +152,14 @@ impl Factory {
     }
 }
 
-/// What a filter is created from.
+/// The settings from which a filter is created.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Setup {
-    /// The volume's name, for messages. Volumes can be renamed.
+    /// The volume's name. Use it only for messages, because volumes can be renamed.
     pub volume: String,
-    /// The `KEY=VALUE` pairs of `--filter`. Anybody who may create a volume chooses them, and all who see it read them.
+    /// The `KEY=VALUE` pairs of `--filter`. Any user who may create a volume chooses them, and any user who can see the
+    /// volume can read them.
     pub parameters: BTreeMap<String, String>,
 }
 
@@ -177,7 +178,7 @@ impl Setup {
         }
     }
 
-    /// Checks that there are no parameters but those with these keys.
+    /// Checks that every parameter has one of these keys.
     ///
     /// # Errors
     /// A message for the user.
@@ -189,7 +190,7 @@ impl Setup {
         }
     }
 
-    /// Parses a parameter, if it is given.
+    /// Parses the parameter `key`. Returns `None` if it is not given.
     ///
     /// # Errors
     /// A message for the user.

@@ -1,7 +1,7 @@
-//! The threads that run each other's jobs.
+//! The crew: the data threads of a process, which run each other's jobs.
 //!
-//! Each thread has a queue of the jobs that it has handed over. A thread that has nothing else to do takes the oldest job of
-//! another. A job's own thread runs it if a whole iteration of its event loop passes in which no other thread takes one.
+//! Each thread has a queue of the jobs that it has handed over. An idle thread takes the oldest job from another thread's
+//! queue. A thread takes its own jobs back if a whole iteration of its event loop passes in which no other thread takes one.
 
 use std::cell::{Cell, OnceCell};
 use std::collections::VecDeque;
@@ -23,27 +23,27 @@ use super::{Kind, Policy};
 use crate::metrics::JOBS;
 use crate::{batch, polling};
 
-/// Under a policy that ignores the load, a thread takes its jobs back only when none was taken for this long.
+/// Under a policy that ignores the load, a thread takes its jobs back only when no job was taken for this long.
 const TAKE_BACK_DELAY: Duration = Duration::from_millis(2);
 
-/// A thread runs the jobs of others for this long before it polls its own event queue again.
+/// A thread runs the jobs of other threads for this long before it polls its own event queue again.
 const HELP_SLICE: Duration = Duration::from_micros(50);
 
-/// How long a thread that has ended waits for the others.
+/// How long a thread that is about to exit waits for the other threads.
 const LEAVE_WAIT: Duration = Duration::from_secs(1);
 
-/// What the other threads see of one. Aligned, so that no two share a cache line.
+/// The state of a thread that the other threads access. It is aligned so that no two members share a cache line.
 #[derive(Default)]
 #[repr(align(128))]
 struct Member {
     jobs: Mutex<VecDeque<(Kind, Job)>>,
     /// The length of `jobs`.
     waiting: AtomicUsize,
-    /// Jobs that other threads have taken.
+    /// The number of this thread's jobs that other threads have taken.
     taken: AtomicU64,
-    /// The time that they have spent on them.
+    /// The time that other threads have spent on this thread's jobs.
     helped_nanos: AtomicU64,
-    /// Wakes the task that runs the jobs of others.
+    /// Wakes this thread's task that runs the jobs of other threads.
     helper: AtomicWaker,
 }
 
@@ -76,9 +76,9 @@ pub struct Crew {
     members: Box<[Member]>,
     /// One bit for each thread that would run a job if it were woken.
     sleeping: AtomicU32,
-    /// One bit for each thread that is running jobs of others, or looking for some.
+    /// One bit for each thread that is running the jobs of other threads, or polling for such jobs.
     helping: AtomicU32,
-    /// The threads that have joined and not left.
+    /// The number of threads that have joined and not left.
     present: Mutex<usize>,
     has_left: Condvar,
 }
@@ -98,8 +98,8 @@ impl Crew {
         })
     }
 
-    /// Makes the calling thread the one with this index. It needs a `LocalRuntime`, and calls [`Self::leave`] when that has
-    /// ended. A crew of one thread hands nothing over.
+    /// Makes the calling thread the member with this index. The thread needs a `LocalRuntime`, and calls [`Self::leave`]
+    /// when that runtime has ended. In a crew of one thread, no job is handed over.
     ///
     /// # Panics
     /// If the thread has joined a crew before.
@@ -125,8 +125,8 @@ impl Crew {
         spawn_local(seat.help());
     }
 
-    /// Waits a moment for the other threads to leave. The kernel cancels the I/O that a thread has submitted for them when
-    /// that thread exits.
+    /// Leaves the crew, and waits briefly for the other threads to leave too. The reason is that when a thread exits, the
+    /// kernel cancels the I/O that it has submitted for other threads.
     pub fn leave(&self) {
         let mut present = self.present.lock().unwrap_or_else(PoisonError::into_inner);
         *present = present.saturating_sub(1);
@@ -137,7 +137,7 @@ impl Crew {
         );
     }
 
-    /// Takes the oldest job of a thread, to run it as another thread would.
+    /// Takes the oldest job of thread `index`, so that a test can run the job as another thread would.
     #[cfg(any(test, feature = "testing"))]
     #[must_use]
     pub fn take_job(&self, index: usize) -> Option<Job> {
@@ -147,7 +147,7 @@ impl Crew {
     }
 }
 
-/// A thread's own part of its crew.
+/// The thread-local state of a member of a crew.
 struct Seat {
     crew: Arc<Crew>,
     index: usize,
@@ -156,7 +156,7 @@ struct Seat {
     spent_on_others: Cell<Duration>,
     /// Wakes the task that takes jobs back.
     lender: Cell<Option<Waker>>,
-    /// By [`Kind`].
+    /// Counters of jobs, indexed by [`Kind`].
     run_for_others: [Counter; 3],
     taken_back: [Counter; 3],
 }
@@ -165,7 +165,7 @@ thread_local! {
     static SEAT: OnceCell<Rc<Seat>> = const { OnceCell::new() };
 }
 
-/// Whether this thread should hand over a job. `is_large` says that it takes much longer than handing it over does.
+/// Whether this thread should hand over a job. `is_large` says that running the job takes much longer than handing it over.
 #[inline]
 #[must_use]
 pub fn hands_over(kind: Kind, is_large: bool) -> bool {
@@ -179,7 +179,7 @@ pub fn hands_over(kind: Kind, is_large: bool) -> bool {
     })
 }
 
-/// Has `job` run by a thread that has time for it, which may be this one. Without a crew it runs at once.
+/// Queues `job` for a thread that has time for it, which may be this thread. Without a crew, the job runs at once.
 pub fn hand_over(kind: Kind, job: Job) {
     SEAT.with(|seat| match seat.get() {
         Some(seat) => seat.hand_over(kind, job),
@@ -201,12 +201,13 @@ impl Seat {
         1 << self.index
     }
 
-    /// Whether the policy holds whatever the load is.
+    /// Whether the policy hands jobs over regardless of the load.
     fn ignores_load(&self) -> bool {
         matches!(self.policy.get(), Policy::Large(_) | Policy::Always)
     }
 
-    /// Counts the jobs that others run for it, or handing them over would end the saturation that caused it.
+    /// Whether this thread is saturated. The time that other threads spend on its jobs counts as its load. Otherwise,
+    /// handing jobs over would end the saturation that caused it.
     fn is_saturated(&self) -> bool {
         self.load.is_saturated(batch::recent(), || {
             let helped = Duration::from_nanos(self.own().helped_nanos.load(Relaxed));
@@ -228,7 +229,7 @@ impl Seat {
         }
     }
 
-    /// Runs this thread's jobs while no other thread takes any, for up to half of its time.
+    /// Runs this thread's own jobs while no other thread takes any, for up to half of the thread's time.
     async fn take_back(self: Rc<Self>) {
         loop {
             poll_fn(|cx| {
@@ -260,7 +261,7 @@ impl Seat {
         }
     }
 
-    /// Returns the other threads, beginning with the one after `last`.
+    /// Returns the indices of the other threads, starting after `last`.
     fn others(&self, last: usize) -> impl Iterator<Item = usize> {
         let count = self.crew.members.len();
         let all = (1..=count).map(move |step| (last + step) % count);
@@ -300,7 +301,7 @@ impl Seat {
                 self.own().helper.register(cx.waker());
                 crew.helping.fetch_and(!self.bit(), Relaxed);
                 crew.sleeping.fetch_or(self.bit(), SeqCst);
-                // A thread that added a job meanwhile may not have seen the bit.
+                // Check again: a thread that has added a job meanwhile may not have seen the bit in `sleeping`.
                 if !has_jobs() {
                     return Poll::Pending;
                 }
@@ -312,7 +313,7 @@ impl Seat {
         .await;
     }
 
-    /// Takes a job from each thread in turn, for one slice. Returns whether there was any.
+    /// Runs jobs of the other threads, round robin, for one `HELP_SLICE`. Returns whether it ran any job.
     fn run_jobs_of_others(&self, last: &mut usize) -> bool {
         let members = &self.crew.members;
         let started = Instant::now();
@@ -355,7 +356,7 @@ mod tests {
         loan.await.unwrap()
     }
 
-    /// Runs `test` as the first thread of a crew of two, on a thread that has never been in one.
+    /// Runs `test` as the first member of a crew of two, on a new thread.
     fn as_first(policy: Policy, test: impl AsyncFnOnce(Arc<Crew>) + Send) {
         let run = || {
             LocalRuntime::new().unwrap().block_on(async {
@@ -386,7 +387,7 @@ mod tests {
                     stopped.await.unwrap_err();
                 });
             });
-            // On a busy machine some are taken back.
+            // On a busy machine, some jobs are taken back.
             for _ in 0..3 {
                 while runner().await != other.thread().id() {}
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -402,7 +403,7 @@ mod tests {
         as_first(Policy::Saturated, async |_| {
             tokio::time::sleep(Duration::from_millis(200)).await;
             assert!(!hands_over(Kind::Data, true));
-            // Work that another thread has done counts, and does not depend on how busy the machine is.
+            // Work by another thread counts as load. Faking that work keeps the test independent of the machine's load.
             let seat = SEAT.with(|seat| Rc::clone(seat.get().unwrap()));
             seat.own().helped_nanos.store(u64::MAX / 2, Relaxed);
             thread::sleep(load::WINDOW);

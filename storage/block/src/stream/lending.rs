@@ -1,10 +1,11 @@
 //! A [`Stream`] whose sends and receives may run as a [job](crate::jobs) on another thread.
 //!
-//! A turn of its task calls [`LendingStream::poll_receive`] and [`LendingStream::poll_send`], which either do their work or
-//! leave it for [`LendingStream::hand_over`] at the end of the turn. That lends the whole stream, its TLS included.
+//! In each poll, the stream's task calls [`LendingStream::poll_receive`] and [`LendingStream::poll_send`]. They either do
+//! their work at once, or defer it to [`LendingStream::hand_over`] at the end of the poll, which lends the whole stream, TLS
+//! included.
 //!
-//! The job may be paused at any instruction, so this thread keeps a descriptor of the socket. With it, it sees the peer's
-//! close, and ends the connection so that the job can send nothing more.
+//! The job's thread may be paused at any instruction, so the owning thread keeps a duplicate of the socket's descriptor.
+//! With the duplicate, it detects that the peer has closed, and can end the connection so that the job sends nothing more.
 
 mod exchange;
 
@@ -24,20 +25,21 @@ use exchange::{Exchange, Reception};
 /// A send or a receive of this many bytes takes much longer than handing it over. A guess.
 const LARGE_BYTES: usize = 16 << 10;
 
-/// So does any send, but one of fewer PDUs may be all that a host waits for, or a Keep Alive.
+/// A send of this many PDUs counts as large. Any send takes much longer than handing it over, but a send of fewer PDUs may
+/// be all that a host waits for, or a Keep Alive.
 const LARGE_PDUS: usize = 4;
 
-/// With this many commands outstanding it is neither.
+/// With this many commands outstanding, every send counts as large: a host is not waiting for that send alone.
 const DEEP_COMMANDS: usize = 8;
 
-/// A job receives once, where a turn would several times. So it gets this many times the room.
+/// A job receives once, whereas the task receives several times in one poll. So a job's buffer is this many times as large.
 const JOB_RECEIVES: usize = 3;
 
-/// After a job that took this long, the stream stays on its thread for [`REST`]. So the delays of a queue do not add up.
+/// After a job that took this long, the stream stays on its own thread for [`REST`], so that delays do not add up.
 const SLOW: Duration = Duration::from_millis(10);
 const REST: Duration = Duration::from_secs(1);
 
-/// Writes as much of `queue` as `stream` takes. Ready when that was all.
+/// Writes as much of `queue` as `stream` accepts. Ready when `queue` is empty.
 ///
 /// # Errors
 /// The stream is broken.
@@ -58,40 +60,40 @@ pub fn send_queue(
     Poll::Ready(Ok(()))
 }
 
-/// A stream that is lent to other threads while its own is saturated.
+/// A stream that is lent to other threads while its own thread is saturated.
 pub struct LendingStream {
-    /// `None` while it is lent.
+    /// `None` while the stream is lent.
     stream: Option<Stream>,
     kind: Kind,
     may_lend: bool,
-    /// The length of the last receives. It halves with each shorter one.
+    /// The length of recent receives: a maximum that decays by half with each receive.
     recent_bytes: usize,
-    /// Whether its queue has [`DEEP_COMMANDS`] outstanding.
+    /// Whether the queue pair has at least [`DEEP_COMMANDS`] outstanding.
     is_deep: bool,
-    /// From the first job on.
+    /// The state for jobs, which is allocated for the first job.
     lending: Option<Box<Lending>>,
 }
 
 struct Lending {
     socket: OwnedFd,
-    /// What this turn has left for the job.
+    /// The work that this poll has deferred to a job.
     will_send: bool,
     will_receive: bool,
-    /// With the time at which it was made.
+    /// The job that has the stream, and the time at which the job was created.
     loan: Option<(Loan<Exchange>, Instant)>,
     lent_bytes: usize,
-    /// What the last job could not send. It counts as sent.
+    /// The bytes that the last job could not send. For the caller, they count as sent.
     backlog: TransmitQueue,
     send_error: Option<io::Error>,
-    /// What the last job has received, until it is asked for.
+    /// The result of the last job's receive, until `poll_receive` takes it.
     reception: Option<Reception>,
-    /// When a slow job was made, until it is asked for.
+    /// When a slow job was created, until `take_delay` takes it.
     delayed_since: Option<Instant>,
     rests_until: Option<Instant>,
 }
 
 impl LendingStream {
-    /// Its jobs are of this kind. It is not lent before [`Self::allow_lending`].
+    /// Wraps `stream`, whose jobs are of `kind`. The stream is not lent before [`Self::allow_lending`].
     #[must_use]
     pub fn new(stream: Stream, kind: Kind) -> Self {
         Self {
@@ -109,13 +111,13 @@ impl LendingStream {
         self.may_lend = true;
     }
 
-    /// Takes note of how many commands of its queue have no completion yet.
+    /// Records how many commands of the queue pair have not completed yet.
     #[inline]
     pub fn note_outstanding(&mut self, commands: usize) {
         self.is_deep = commands >= DEEP_COMMANDS;
     }
 
-    /// Returns the stream, unless a job has it or has left something behind.
+    /// Returns the stream, unless it is lent, a receive is deferred, or a job has left unsent bytes or a result behind.
     #[inline]
     pub fn idle(&mut self) -> Option<&mut Stream> {
         let is_busy = |lending: &Lending| {
@@ -125,13 +127,13 @@ impl LendingStream {
         self.stream.as_mut().filter(|_| is_idle)
     }
 
-    /// Returns the stream. If a job has it, the connection is reset.
+    /// Returns the stream. If a job has the stream, resets the connection and returns `None`.
     #[must_use]
     pub fn into_stream(mut self) -> Option<Stream> {
         self.stream.take()
     }
 
-    /// Returns the bytes that were taken from the caller's queue, and that the stream may not have taken yet.
+    /// Returns the number of bytes that were taken from the caller's queue, and that the stream may not have accepted yet.
     #[inline]
     #[must_use]
     pub fn unsent_bytes(&self) -> usize {
@@ -139,13 +141,13 @@ impl LendingStream {
         self.lending.as_deref().map_or(0, unsent)
     }
 
-    /// Returns when a slow job was made, once. What is received from now on may have waited since then.
+    /// Returns, once, when a slow job was created. Bytes that are received from now on may have waited since that time.
     #[inline]
     pub fn take_delay(&mut self) -> Option<Instant> {
         self.lending.as_mut()?.delayed_since.take()
     }
 
-    /// As [`super::ByteStream::is_drained`]. What a job has read and not returned counts as unread.
+    /// As [`super::ByteStream::is_drained`]. Bytes that a job has read and the caller has not yet taken count as unread.
     pub fn is_drained(&mut self, cx: &mut Context<'_>) -> bool {
         let has_result = |lending: &Lending| lending.reception.is_some();
         !self.lending.as_deref().is_some_and(has_result)
@@ -164,7 +166,7 @@ impl LendingStream {
         }
     }
 
-    /// As [`super::ByteStream::is_exhausted`], or `false` while it is lent.
+    /// As [`super::ByteStream::is_exhausted`], or `false` while the stream is lent.
     #[inline]
     #[must_use]
     pub fn is_exhausted(&self) -> bool {
@@ -176,8 +178,8 @@ impl LendingStream {
         self.stream.iter_mut().for_each(Stream::abort);
     }
 
-    /// Appends what has come to the framer's [socket buffer](Framer::socket_buffer) for `bytes`, and returns how much: 0 at
-    /// the end of the stream. The caller has taken every complete PDU from the framer.
+    /// Appends received bytes to the framer's [socket buffer](Framer::socket_buffer) for `bytes`, and returns their number:
+    /// 0 at the end of the stream. The caller must have taken every complete PDU from the framer.
     ///
     /// # Errors
     /// The stream is broken.
@@ -209,7 +211,7 @@ impl LendingStream {
                 }
             }
         }
-        // A buffer is taken only where there is something.
+        // Take a buffer only if the stream has something to receive.
         ready!(self.at_hand().poll_receive_ready(cx))?;
         let buffer = framer.socket_buffer(bytes);
         if let Some(lending) = self.lends(self.recent_bytes.min(buffer.spare().len()) >= LARGE_BYTES) {
@@ -219,7 +221,7 @@ impl LendingStream {
         self.at_hand().poll_receive(cx, buffer)
     }
 
-    /// Sends what it can of `queue`. Ready when all has left, and the stream is not lent.
+    /// Sends as much of `queue` as possible. Ready when all bytes have been sent, and the stream is not lent.
     ///
     /// # Errors
     /// The stream is broken.
@@ -240,8 +242,8 @@ impl LendingStream {
         self.at_hand().poll_flush(cx)
     }
 
-    /// Ends a turn: hands over what the other calls have left, and returns whether that was anything. All that is taken
-    /// from `queue` counts as sent.
+    /// Ends a poll of the task: hands the deferred send and receive over as a job, and returns whether there was any. All
+    /// bytes that this takes from `queue` count as sent.
     #[inline]
     pub fn hand_over<D: Direction>(
         &mut self,
@@ -272,7 +274,7 @@ impl LendingStream {
         self.stream.as_mut().expect("the last job has returned it")
     }
 
-    /// Returns the state for a job, if the next call should be one.
+    /// Returns the state for jobs if the next send or receive should be deferred to a job.
     #[inline]
     fn lends(&mut self, is_large: bool) -> Option<&mut Lending> {
         if !(self.may_lend && jobs::hands_over(self.kind, is_large)) {
@@ -289,7 +291,7 @@ impl LendingStream {
 }
 
 impl Lending {
-    /// `None` if the stream is bound to this thread, or no descriptor is left.
+    /// Returns `None` if the stream is bound to this thread, or if its descriptor cannot be duplicated.
     #[cold]
     fn of(stream: &mut Stream) -> Option<Box<Self>> {
         Some(Box::new(Self {
@@ -306,7 +308,7 @@ impl Lending {
         }))
     }
 
-    /// Ready when no job has the stream, with whether one has just returned it.
+    /// Ready when no job has the stream. The result says whether a job has just returned the stream.
     fn poll_return(&mut self, cx: &mut Context<'_>, stream: &mut Option<Stream>) -> Poll<bool> {
         let Some((loan, since)) = &mut self.loan else {
             return Poll::Ready(false);
@@ -328,10 +330,10 @@ impl Lending {
         Poll::Ready(true)
     }
 
-    /// Ready when the stream is at hand, and has taken all that jobs were given.
+    /// Ready when the stream is back on this thread, and has accepted all bytes that were given to jobs.
     fn poll_backlog(&mut self, cx: &mut Context<'_>, stream: &mut Option<Stream>) -> Poll<io::Result<()>> {
         if ready!(self.poll_return(cx, stream)) {
-            // This turn has not received, nor asked to be woken for that.
+            // This poll has neither received nor registered for readability, so the task must be polled again.
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -346,8 +348,8 @@ impl Lending {
 impl Drop for Lending {
     fn drop(&mut self) {
         if self.loan.take().is_some() {
-            // A running job keeps the socket open. This resets the connection, empties its send queue, and fails the job's
-            // calls. An error means that it has ended already.
+            // A running job keeps the socket open. These calls reset the connection, empty its send queue, and make the
+            // job's system calls fail. An error means that the connection has ended already.
             let _ = connect_unspec(&self.socket);
             let _ = shutdown(&self.socket, Shutdown::Both);
         }
