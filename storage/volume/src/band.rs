@@ -3,8 +3,8 @@
 //! Invariant: each row of a column is assigned to one stripe only (`Writer::reserve` advances the column's frontier at
 //! once). The rows of an abandoned stripe are never reused.
 //!
-//! Columns whose drives are out of service are skipped stripe by stripe. That needs no state here, because a skipped
-//! row is never written. Only zoned drives cannot go on after one.
+//! Columns whose drives are out of service are skipped stripe by stripe. That needs no state here, because a skipped row is
+//! never written. Only a column on a zoned drive cannot continue after a skipped row.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,8 +21,8 @@ use crate::error::VolumeError;
 /// Columns of the widest band.
 const COLUMNS_MAX: usize = (DATA_SHARDS_MAX + PARITY_SHARDS_MAX) as usize;
 
-/// Rows by which the columns of a [`Series`] may lead the others. Guessed: one QD1 write in 32 then changes drives, and
-/// recovery reads at most this many extra rows.
+/// Most rows by which the columns of a [`Series`] may lead the other columns. Guessed: one QD1 write in 32 then changes
+/// drives, and recovery reads at most this many extra rows.
 const LEAD_ROWS_MAX: u32 = 32;
 
 /// Stripes that a [`Series`] must have written per row of its lead. A wider stripe starts below the lead and wastes the
@@ -34,30 +34,30 @@ const STRIPES_PER_LEAD_ROW: u32 = 8;
 pub(crate) enum Phase {
     /// Granted, nothing written yet.
     Granted,
-    /// Takes appends.
+    /// Accepts appends.
     Open,
-    /// Takes no more appends.
+    /// Accepts no more appends.
     Sealed,
 }
 
-/// What the zones of a band need.
+/// The state of the zones that hold a band's chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ZoneState {
-    /// None of its drives is zoned.
+    /// None of the band's drives is zoned.
     None,
-    /// They are being reset, and take no stripe yet.
+    /// The zones are being reset, and accept no stripe yet.
     Resetting,
-    /// They may be partly written.
+    /// The zones may be partly written.
     Open,
-    /// They are not counted against their drives' limits.
+    /// The zones are finished, and do not count against their drives' limits.
     Finished,
 }
 
-/// One band of the volume, of this epoch or an earlier one.
+/// One band of the volume, of this epoch or of an earlier epoch.
 pub(crate) struct BandState {
     pub(crate) id: BandId,
     pub(crate) geometry: Geometry,
-    /// Rows of a column.
+    /// The number of rows in each column.
     pub(crate) rows: u32,
     /// The directory's record of the band. A rebuild may replace its chunks.
     pub(crate) band: RefCell<Rc<Band>>,
@@ -70,15 +70,15 @@ pub(crate) struct BandState {
     pub(crate) order: Cell<u64>,
     /// Blocks that this epoch has appended.
     pub(crate) appended: Cell<u64>,
-    /// Columns that a salvage has given up, and that read as medium errors: none, or more than m.
+    /// Columns that a salvage has declared lost, and that read as medium errors: no column, or more than m.
     pub(crate) given_up: Cell<ColumnSet>,
     pub(crate) tier: Cell<Tier>,
-    /// It lies in neither of the volume's pools.
+    /// Whether the band lies in neither of the volume's pools.
     pub(crate) is_displaced: Cell<bool>,
-    /// One of its drives rotates.
+    /// Whether one of the band's drives is a rotating disk.
     pub(crate) has_hdd: Cell<bool>,
     pub(crate) zones: Cell<ZoneState>,
-    /// Columns on zoned drives that take no more of its stripes.
+    /// Columns on zoned drives that accept no more stripes of this band.
     pub(crate) dropped: Cell<ColumnSet>,
 }
 
@@ -103,7 +103,7 @@ pub(crate) struct Writer {
 /// Row and column at which a stripe starts.
 type Corner = (u32, u8);
 
-/// Consecutive stripes of one width, each started after all earlier ones were closed, as QD1 writes are. They stay on
+/// Consecutive stripes of one width, each started after all earlier stripes were closed, as with QD1 writes. They stay on
 /// the same columns for a while, whose targets are awake and have warm caches (`docs/design/engine.md`, "QD1 writes").
 #[derive(Clone, Copy)]
 struct Series {
@@ -111,7 +111,7 @@ struct Series {
     stripes: u32,
 }
 
-/// Rows and columns given to one stripe.
+/// The rows and columns that are assigned to one stripe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Reservation {
     /// The header row.
@@ -169,7 +169,7 @@ impl WriteTracker {
         !self.unknown.borrow().contains(&chunk)
     }
 
-    /// Forgets a chunk that has left the band, once the directory knows whether it is in doubt.
+    /// Forgets a chunk that has left the band, once the directory knows whether the chunk is in doubt.
     pub(crate) fn forget(&self, chunk: ChunkAddress) {
         self.unknown.borrow_mut().remove(&chunk);
     }
@@ -208,18 +208,18 @@ impl BandState {
         })
     }
 
-    /// Whether one of its drives is zoned.
+    /// Whether one of the band's drives is zoned.
     #[inline]
     pub(crate) fn is_zoned(&self) -> bool {
         self.zones.get() != ZoneState::None
     }
 
-    /// Whether its live data is new to the volume's own pool when it is relocated.
+    /// Whether relocating the band moves its live data into the volume's own pool from another pool.
     pub(crate) fn is_inbound(&self) -> bool {
         self.tier.get() == Tier::Fast || self.is_displaced.get()
     }
 
-    /// Whether a salvage has given the band up. It is not rebuilt, but emptied and freed.
+    /// Whether a salvage has declared the band lost. Such a band is not rebuilt, but emptied and freed.
     pub(crate) fn is_dead(&self) -> bool {
         self.given_up.get() != ColumnSet::NONE
     }
@@ -254,19 +254,19 @@ impl BandState {
         self.phase.get() == Phase::Sealed && !self.writer.borrow().has_open_stripes()
     }
 
-    /// Whether no stripe is or will be written to the rows of `column` below `end`.
+    /// Whether no write to the rows of `column` below `end` is in flight or still to come.
     pub(crate) fn is_written_below(&self, column: u8, end: u32) -> bool {
         let writer = self.writer.borrow();
         let is_assigned = self.phase.get() == Phase::Sealed || end <= writer.frontier[usize::from(column)];
         is_assigned && writer.open.values().all(|row| *row >= end)
     }
 
-    /// Payload blocks of a band that is filled with full, deep stripes: the reference for its share of live blocks.
+    /// Returns the payload blocks that the band holds with full, deep stripes. Its share of live blocks is relative to this.
     pub(crate) fn capacity_blocks(&self) -> u64 {
         u64::from(self.rows) * u64::from(self.geometry.k)
     }
 
-    /// Whether a closed band of this epoch has been at least half empty from the start.
+    /// Whether this epoch has written the band, but filled at most half of its capacity. Meant for closed bands.
     pub(crate) fn is_padded(&self) -> bool {
         (1..=self.capacity_blocks() / 2).contains(&self.appended.get())
     }
@@ -286,8 +286,8 @@ impl Writer {
     }
 
     fn room_from(&self, row: u32) -> u32 {
-        // Recovery scans one window past the last stripe that it finds. It may find nothing of an abandoned stripe,
-        // whose blocks may have gone to another band.
+        // Recovery scans one window past the last stripe that it finds. It may find nothing of an abandoned stripe, whose
+        // blocks may have gone to another band. So only complete stripes advance the window.
         let found = self
             .open
             .values()
@@ -299,7 +299,7 @@ impl Writer {
         window_end.saturating_sub(row).min(self.window)
     }
 
-    /// The rows left on the columns that are least full, whatever is in flight.
+    /// Returns the rows that are left on the least full columns, regardless of the window.
     pub(crate) fn rows_left(&self, shards: u8, skipped: ColumnSet) -> u32 {
         self.lowest(shards, skipped)
             .map_or(0, |(row, _)| self.rows.saturating_sub(row))
@@ -310,11 +310,11 @@ impl Writer {
         self.lowest(shards, skipped).map(|(row, _)| row)
     }
 
-    /// Gives `rows` rows of w + m columns to stripe `number`.
+    /// Assigns `rows` rows of w + m columns to stripe `number`.
     ///
     /// # Panics
     ///
-    /// When [`Self::room`] said otherwise: our own mistake.
+    /// If [`Self::room`] allows fewer rows, which is a bug in the caller.
     pub(crate) fn reserve(
         &mut self,
         number: StripeNumber,
@@ -355,7 +355,7 @@ impl Writer {
     /// Returns the position below the last stripe of `series`, if a stripe of `rows` rows may go there.
     fn below(&self, Series { last, stripes }: Series, rows: u32) -> Option<Corner> {
         let shards = last.w + self.geometry.m;
-        // Where columns are left over, the next stripes would stand across a lead and lose the rows beside it.
+        // If stripes of this width leave columns over, later stripes would straddle the lead and waste the rows beside it.
         let fills_rows = (self.geometry.n() - last.skipped.count()).is_multiple_of(shards);
         let row = self.frontier[usize::from(last.start)];
         let lead = row + rows - self.lowest(shards, last.skipped)?.0;
@@ -368,12 +368,12 @@ impl Writer {
         self.whole = self.whole.max(row);
     }
 
-    /// Stripe `number` is closed.
+    /// Records that stripe `number` is closed.
     pub(crate) fn close(&mut self, number: StripeNumber) {
         self.open.remove(&number);
     }
 
-    /// Whether any stripe is open. Closing one may make room in the window.
+    /// Whether any stripe is open. Closing a stripe may make room in the window.
     pub(crate) fn has_open_stripes(&self) -> bool {
         !self.open.is_empty()
     }
@@ -393,8 +393,8 @@ impl Writer {
         self.frontier.iter().all(|row| *row == 0)
     }
 
-    /// The lowest row at which `shards` columns in cyclic order are free, and the first of them. Of equal
-    /// rows the one next to the last stripe, so that stripes stand side by side.
+    /// Returns the lowest row at which `shards` cyclically consecutive columns are free, and the first of those columns. Of
+    /// several positions in that row it picks the one next to the last stripe, so that stripes lie side by side.
     fn lowest(&self, shards: u8, skipped: ColumnSet) -> Option<Corner> {
         let arguments = (shards, skipped);
         let corner = match self.lowest.get() {
@@ -419,7 +419,7 @@ impl Writer {
         }
         // A stripe on all columns has the same row for every start.
         let starts = if shards == healthy { 1 } else { healthy };
-        // Repeat the first columns, so that those of any stripe are contiguous.
+        // Repeat the first columns at the end, so that the columns of any stripe are contiguous in the array.
         columns.copy_within(..shards, healthy);
         columns[..starts + shards - 1]
             .windows(shards)
@@ -437,7 +437,7 @@ pub(crate) mod tests {
     use weft_proto::band::ChunkSize;
     use weft_proto::id::{DriveId, Epoch, LayerId, VolumeId};
 
-    /// A band of 4+2 that nothing has been appended to.
+    /// Returns an empty band of 4+2.
     pub(crate) fn open_band(chunk_size: ChunkSize, window_rows: u32) -> Rc<BandState> {
         let band = Band {
             id: BandId(1),
@@ -475,7 +475,7 @@ pub(crate) mod tests {
         assert_eq!(writer.append_row(), 0);
     }
 
-    /// So many stripes of one block, each closed before the next.
+    /// Reserves `count` stripes of one block, and closes each before it reserves the next.
     fn lone_stripes(writer: &mut Writer, count: u64, skipped: ColumnSet) -> Vec<Reservation> {
         let write = |number| {
             let place = writer.reserve(number, 1, 2, skipped);
@@ -490,7 +490,7 @@ pub(crate) mod tests {
     fn lone_stripes_seldom_change_columns_and_fill_the_band_all_the_same() {
         let band = open_band(ChunkSize::Mib8, 256);
         let mut writer = band.writer.borrow_mut();
-        // 2048 rows of six columns, and six blocks a stripe.
+        // The band has 2048 rows of six columns, and each stripe takes six blocks.
         let places = lone_stripes(&mut writer, 2048, ColumnSet::NONE);
         let turns = places.chunk_by(|one, next| one.shape == next.shape).count();
         assert!(turns < 128, "{turns}");

@@ -1,7 +1,7 @@
-//! The gate of a volume at its owner, where the commands of all hosts and paths meet. It enforces their reservations, and
-//! executes Compare and Write and Copy (`docs/design/shared-volumes.md`).
+//! The gate of a volume at its owner, through which the commands of all hosts and paths pass. The gate enforces the hosts'
+//! reservations, and executes Compare and Write and Copy (`docs/design/shared-volumes.md`).
 //!
-//! It stands in front of the throttle and the emulation of 512-byte blocks, so what waits there has passed it.
+//! The gate comes before the throttle and the emulation of 512-byte blocks, so commands that wait there have passed it.
 
 mod claims;
 mod compound;
@@ -25,41 +25,41 @@ use crate::seams::Env;
 use crate::sync::{Notify, detached};
 use claims::{Claims, Kind};
 
-/// Where a volume's reservations outlast its owner.
+/// Durable storage for a volume's reservation table, so that the reservations outlast the volume's owner.
 pub trait Store {
     /// Returns the table that the epoch begins with.
     fn table(&self) -> ReservationTable;
-    /// Most registered hosts that it can keep.
+    /// Returns the most registered hosts that the store can hold.
     fn registrants_max(&self) -> usize;
-    /// Stores the next table, and has hosts notified. It is called for one table at a time. `false` means that the epoch
-    /// has ended, and the table may or may not have been stored.
+    /// Stores the next table, and has `notices` sent to the hosts. The gate commits one table at a time. `false` means that
+    /// the epoch has ended, and that the table may or may not have been stored.
     fn commit(&self, table: ReservationTable, notices: Vec<Notice>) -> LocalBoxFuture<'_, bool>;
 }
 
-/// The host whose command a [`Gate::device`] is being given. It is set before each call, which saves a device for each host.
+/// The host on whose behalf a [`Gate::device`] is called. It is set before each call, so one device serves all hosts.
 #[derive(Clone, Debug)]
 pub struct Caller(Rc<Cell<HostId>>);
 
 impl Caller {
-    /// Begins with `host`.
+    /// Returns a caller that is initially `host`.
     #[must_use]
     pub fn new(host: HostId) -> Self {
         Self(Rc::new(Cell::new(host)))
     }
 
-    /// The next call is for `host`.
+    /// Sets the host of the next call.
     #[inline]
     pub fn set(&self, host: HostId) {
         self.0.set(host);
     }
 }
 
-/// The gate of one epoch of one volume. A cheap handle.
+/// The gate of one epoch of one volume. Cloning is cheap.
 #[derive(Clone)]
 pub struct Gate(Rc<Inner>);
 
 struct Inner {
-    /// Its `flush` waits for the owner's lease.
+    /// The device behind the gate. Its `flush` waits for the owner's lease.
     device: Device,
     env: Rc<dyn Env>,
     store: Box<dyn Store>,
@@ -72,7 +72,7 @@ struct Inner {
 }
 
 impl Gate {
-    /// Puts a gate in front of `device`. `used_bytes` measures the data that it holds.
+    /// Puts a gate in front of `device`. `used_bytes` returns how much data the device holds.
     #[must_use]
     pub fn new(
         device: Device,
@@ -92,7 +92,7 @@ impl Gate {
         }))
     }
 
-    /// Returns the volume as the hosts of `caller` use it.
+    /// Returns a device whose commands pass the gate on behalf of the host that `caller` names.
     #[must_use]
     pub fn device(&self, caller: Caller) -> Device {
         Rc::new(Entrance {
@@ -102,7 +102,7 @@ impl Gate {
     }
 }
 
-/// Holds a place in [`Claims`].
+/// Holds a slot in [`Claims`] until it is dropped.
 struct Claim {
     gate: Rc<Inner>,
     slot: usize,
@@ -116,7 +116,7 @@ impl Drop for Claim {
 }
 
 impl Claim {
-    /// Waits for the earlier claims that it must not overtake. The caller starts its command before it yields.
+    /// Waits for the earlier claims that this claim must not overtake. The caller must start its command before it yields.
     async fn start(&self) {
         self.gate
             .until(|| self.gate.claims.borrow_mut().try_start(self.slot))
@@ -153,7 +153,7 @@ impl Inner {
         Io::running(async move { leased.await.and(Err(BlockError::ReservationConflict)) })
     }
 
-    /// Starts a command that changes `range`. `owned` returns the same command for later, if it has to wait.
+    /// Starts a command that changes `range`. `now` submits it at once. If it has to wait, `owned` returns a copy for later.
     #[inline]
     fn modify<F>(
         self: &Rc<Self>,
@@ -183,7 +183,7 @@ impl Inner {
     }
 }
 
-/// A write in the device. It keeps its claim until it has ended, even if its caller has gone.
+/// A write in flight in the device. It keeps its claim until it has completed, even if the caller drops the future.
 struct Claimed(Option<(Io<()>, Claim)>);
 
 impl Future for Claimed {
@@ -231,7 +231,7 @@ impl Entrance {
         let reading = read(&gate.device);
         Io::running(async move {
             let data = reading.await?;
-            // A host that was preempted meanwhile must not see what was written since.
+            // A host that was preempted during the read must not see data that was written after the preemption.
             gate.allows(host, Access::Read)
                 .then_some(data)
                 .ok_or(BlockError::ReservationConflict)

@@ -1,4 +1,4 @@
-//! The page map of a volume: LBA → where the block lies, which version it is, its checksum.
+//! The page map of a volume, which maps each LBA to the block's location, sequence and checksum.
 //!
 //! ```text
 //!   insert, zero_range ─► delta ──freeze──► frozen ──write_frozen──► run ─┐
@@ -6,20 +6,19 @@
 //!   lookup: delta, frozen, then runs from the newest to the oldest ◄─────┘
 //! ```
 //!
-//! Each layer has a delta and runs of its own, and a lookup goes from the top layer to its ancestors. The cache,
-//! the run numbers and the counts of the bands are common to all.
+//! Each layer has a delta and runs of its own, and a lookup goes from the top layer to its ancestors. All layers share the
+//! cache, the run numbers and the reference counts of the bands.
 //!
-//! Promises:
+//! Guarantees:
 //!
 //! - **A write never waits for a map page.** `insert`, `zero_range` and `relocate` touch memory only.
-//! - **The highest sequence of an LBA wins** within a layer, in whatever order inserts come, across delta and runs; of equal
-//!   sequences the newer copy. So a recovery may replay stripes in any order.
-//! - **Memory is bounded** by the cache and by what changed since the last checkpoint, not by the volume.
-//! - **Band counts are never lower than the truth**, so a band without references can be freed; see
-//!   [`PageMap::refers_to`].
+//! - **The highest sequence of an LBA wins** within a layer, across delta and runs, in whatever order the inserts come. Of
+//!   equal sequences, the newer copy wins. So a recovery may replay stripes in any order.
+//! - **Memory is bounded** by the cache and by the changes since the last checkpoint, not by the volume's size.
+//! - **A band's reference count is never too low**, so a band without references can be freed; see [`PageMap::refers_to`].
 //!
-//! It reads no clock, spawns nothing and does no I/O but through [`PageStore`]. It does not know stripes, when to
-//! checkpoint, or when to merge: the engine decides that. `docs/format/checkpoint.md` has what it stores.
+//! The page map reads no clock, spawns no task, and does I/O only through [`PageStore`]. It knows nothing of stripes, and
+//! the engine decides when to checkpoint and when to merge. The stored format is in `docs/format/checkpoint.md`.
 
 mod address;
 mod batch;
@@ -105,22 +104,22 @@ pub use store::{MapBlock, MapError, PageStore};
 pub(crate) use sweep::SweepOptions;
 pub use tree::{LAYERS_TAG, LayerTable};
 
-/// Inserts that are put off at most: the blocks of a full stripe.
+/// Most deferred inserts: the blocks of one full stripe.
 const PUT_OFF_MAX: usize = 128;
 
 /// Limits of a page map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MapSettings {
-    /// Bytes of leaves, index blocks and filters kept in memory.
+    /// Most bytes of leaves, index blocks and filters that are kept in memory.
     pub cache_bytes: usize,
-    /// Whether the blocks of a new run are kept in the cache as far as it has room. Hosts, the next merge and compaction
-    /// would each read them back, one command at a time; tests of faults want just that.
+    /// Whether the blocks of a new run are kept in the cache, as far as it has room. Otherwise hosts, the next merge and
+    /// compaction each read them back, one command at a time, which only fault tests want.
     pub caches_written: bool,
-    /// Runs above which a merge is due whatever their sizes.
+    /// With more runs than this, a merge is due whatever their sizes.
     pub runs_max: usize,
-    /// Runs of about one size that are merged at once.
+    /// The number of runs of similar size that are merged at once.
     pub merge_fan_in: usize,
-    /// Moved map blocks above which their index blocks are rewritten: each is a line of every root.
+    /// With more moved map blocks than this, their index blocks are rewritten, because every root lists each moved block.
     pub moved_max: usize,
 }
 
@@ -136,47 +135,47 @@ impl Default for MapSettings {
     }
 }
 
-/// Counts freezes, and for blocks of the map itself changes of where they are looked for: what an answer of a lookup is
-/// still worth when a copy of the block is relocated.
+/// Tells whether the result of a lookup is still current when a copy of the block is entered. For host blocks it counts
+/// freezes. For blocks of the map itself it counts the changes of where they are looked up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Generation(u64);
 
-/// Figures of a page map.
+/// Statistics of a page map.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MapStats {
     /// Blocks and ranges changed since the last freeze.
     pub delta_records: usize,
     /// Blocks and ranges frozen and not yet written.
     pub frozen_records: usize,
-    /// Runs.
+    /// The number of runs.
     pub runs: usize,
-    /// Records in all runs, superseded ones included.
+    /// Records in all runs, including superseded records.
     pub run_records: u64,
     /// Blocks of all runs.
     pub run_blocks: u64,
-    /// Map blocks that lie elsewhere than their index says.
+    /// Map blocks that have moved from the location that their index records.
     pub moved_blocks: usize,
-    /// The cache.
+    /// The statistics of the cache.
     pub cache: CacheStats,
 }
 
-/// A run, and in which bands its blocks lie.
+/// A root's entry for one run: the run, and the bands that hold its blocks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunRoot {
     /// The run.
     pub run: RunDescriptor,
-    /// Blocks by band.
+    /// The number of the run's blocks in each band.
     pub page_counts: Vec<(BandId, u64)>,
 }
 
-/// What a root says of the page map.
+/// The state of the page map that a root records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MapRoot {
-    /// Layer by layer, and in each from the newest to the oldest.
+    /// The runs, layer by layer, and within each layer from the newest to the oldest.
     pub runs: Vec<RunRoot>,
-    /// Map blocks that lie elsewhere than their index says.
+    /// Map blocks that have moved from the location that their index records, with their present location.
     pub moved: Vec<(Lba, MapEntry)>,
-    /// Records of the runs by band: an upper bound of the live blocks.
+    /// The number of records in the runs that refer to each band: an upper bound of the band's live blocks.
     pub record_counts: Vec<(BandId, u64)>,
     /// The number of the next run.
     pub run_next: u32,
@@ -189,13 +188,13 @@ struct Run {
     layer: Cell<LayerNumber>,
     page_counts: RefCell<BandCounts>,
     filter: RefCell<Option<Filter>>,
-    /// Reads that lookups have needed in it, since its filter last shrank.
+    /// The reads that lookups have needed in this run since its filter last shrank.
     searches: Cell<u64>,
-    /// Its filter had to shrink, or could not be built.
+    /// Whether the run's filter had to shrink, or could not be built.
     has_lost_filter: Cell<bool>,
     /// Whether an index block was rewritten since the map was loaded.
     folded: Cell<bool>,
-    /// A block of it is lost, as a merge has found: it is merged no more.
+    /// Whether a merge has found a block of this run lost. The run then takes part in no further merge.
     lost: Cell<bool>,
 }
 
@@ -218,7 +217,7 @@ impl Run {
 pub struct PageMap {
     settings: MapSettings,
     pages: Rc<Pages>,
-    /// The limit for the cache and the filters together, and what the filters take.
+    /// The memory limit for the cache and the filters together. `filter_bytes` is the part that the filters use.
     memory_max: Cell<usize>,
     filter_bytes: Cell<usize>,
     building: Cell<Option<filters::Building>>,
@@ -227,44 +226,44 @@ pub struct PageMap {
     /// Counts the calls of [`Self::mark_lost`].
     lost_marks: Cell<u64>,
     layers: RefCell<Layers>,
-    /// Blocks that belong in the deltas, in order.
+    /// The deferred inserts into the deltas, in order.
     put_off: RefCell<Vec<(Lba, MapEntry)>>,
     /// The runs of all layers, by number.
     runs: RefCell<BTreeMap<u32, Rc<Run>>>,
-    /// Of the blocks of these runs.
+    /// The number of blocks of these runs in each band.
     page_counts: RefCell<BandCounts>,
     /// No frozen or written record has a higher sequence.
     sequence_frozen: Cell<Sequence>,
     /// Counts freezes.
     generation: Cell<u64>,
-    /// The last freeze that has become a run.
+    /// The generation of the last freeze that has been written as a run.
     installed: Cell<u64>,
-    /// Of the records of all runs.
+    /// The number of records of all runs that refer to each band.
     record_counts: RefCell<BandCounts>,
-    /// Of those, what is dead already: an estimate.
+    /// An estimate of how many of those records are already dead.
     garbage: RefCell<Garbage>,
     surveys_closely: Cell<bool>,
-    /// Of the blocks of unfinished runs.
+    /// The number of blocks of unfinished runs in each band.
     pending_counts: PendingCounts,
-    /// Bands without a live block, and the generation in which that was said.
+    /// Bands without a live host block, each with the generation in which the engine reported that.
     evacuated: RefCell<BTreeMap<BandId, u64>>,
     run_next: Cell<u32>,
-    /// Merges between two steps, those of newer runs later; locked during one.
+    /// Merges that are paused between two steps, with those of newer runs last. Locked during a step.
     merges: Mutex<Vec<Merge>>,
-    /// Locked while what was frozen is being written.
+    /// Locked while the frozen records are being written.
     writing: Mutex<()>,
-    /// Numbers of unfinished runs, a merge's that is between steps included.
+    /// The numbers of unfinished runs, including the output of a paused merge.
     unfinished: RefCell<Vec<u32>>,
 }
 
 impl PageMap {
-    /// The empty map of a new volume.
+    /// Returns the empty map of a new volume.
     #[must_use]
     pub fn new(identity: MapIdentity, store: Rc<dyn PageStore>, settings: MapSettings) -> Rc<Self> {
         Self::load(identity, store, settings, &MapRoot::default())
     }
 
-    /// The map as a root of one layer has it. Reads nothing: blocks are read when they are needed.
+    /// Returns the map that a root with one layer describes. This does no I/O: map blocks are read when they are needed.
     #[must_use]
     pub fn load(
         identity: MapIdentity,
@@ -281,7 +280,7 @@ impl PageMap {
         )
     }
 
-    /// Does [`Self::load`] for a root with these layers.
+    /// Like [`Self::load`], for a root with these layers.
     #[must_use]
     pub fn load_layers(
         identity: MapIdentity,
@@ -335,10 +334,10 @@ impl PageMap {
         map
     }
 
-    // Changes. They touch memory only.
+    // Changes. These methods touch memory only.
 
-    /// Enters a block that has become visible, or one that a recovery found. `false` when a higher sequence is
-    /// already known in memory; a higher one in a run still wins when the block is looked up.
+    /// Enters a block that has become visible, or that a recovery has found. Returns `false` if a higher sequence is already
+    /// known in memory. A higher sequence in a run is not noticed here, but still wins when the block is looked up.
     pub fn insert(&self, lba: Lba, entry: MapEntry) -> bool {
         debug_assert!(lba < HOST_LBA_END, "map blocks are relocated, not inserted");
         let layers = self.current_layers();
@@ -353,8 +352,8 @@ impl PageMap {
         layer.delta.borrow_mut().insert(lba, entry, settled)
     }
 
-    /// As [`PageMap::insert`] for all who ask the map afterwards, but the work is put off until somebody does, or until
-    /// [`PageMap::catch_up`]: its place in a large table is in no cache, and a host waits for its answer.
+    /// Like [`PageMap::insert`], but defers the work until the map is next used, or until [`PageMap::catch_up`]. An insert
+    /// into a large table misses the CPU's caches, and would delay the acknowledgement that a host waits for.
     pub fn insert_lazily(&self, lba: Lba, entry: MapEntry) {
         if self.put_off.borrow().len() >= PUT_OFF_MAX {
             self.catch_up();
@@ -362,7 +361,7 @@ impl PageMap {
         self.put_off.borrow_mut().push((lba, entry));
     }
 
-    /// Does what [`PageMap::insert_lazily`] has put off. For a moment in which nobody waits.
+    /// Applies the inserts that [`PageMap::insert_lazily`] has deferred. Best called while no host is waiting.
     pub fn catch_up(&self) {
         let mut put_off = self.put_off.take();
         let lbas = put_off.iter().map(|(lba, _)| *lba);
@@ -373,7 +372,7 @@ impl PageMap {
         self.put_off.replace(put_off);
     }
 
-    /// The layers, with all that has changed since the last freeze.
+    /// Returns the layers, after applying any deferred inserts.
     #[inline]
     fn current_layers(&self) -> std::cell::Ref<'_, Layers> {
         if !self.put_off.borrow().is_empty() {
@@ -382,7 +381,7 @@ impl PageMap {
         self.layers.borrow()
     }
 
-    /// Makes `range` read as zeroes where it has no higher sequence: TRIM, Write Zeroes, zero blocks.
+    /// Makes `range` read as zeroes where it has no higher sequence. Serves TRIM, Write Zeroes and all-zero writes.
     pub fn zero_range(&self, range: LbaRange, sequence: Sequence) {
         let settled = sequence > self.sequence_frozen.get();
         if let Some(layer) = self.current_layers().for_change(sequence) {
@@ -390,7 +389,7 @@ impl PageMap {
         }
     }
 
-    /// Makes the block that `entry` names read as an error. No freeze has happened since it was looked up.
+    /// Makes the block that `entry` names read as an error. No freeze may have happened since `entry` was looked up.
     pub(crate) fn mark_lost(&self, lba: Lba, entry: &MapEntry, lost: Sequence) {
         let Some(layer) = self.current_layers().for_change(entry.sequence).cloned() else {
             return;
@@ -404,12 +403,12 @@ impl PageMap {
         self.lost_marks.update(|marks| marks + 1);
     }
 
-    /// Counts the changes by which a block can be superseded although no host has written it.
+    /// Counts the changes that can supersede a block without a host's write: removals of layers, and marks of lost blocks.
     pub(crate) fn own_changes(&self) -> u64 {
         self.prunings() + self.lost_marks.get()
     }
 
-    /// Records that `layer` has got a lost record.
+    /// Records that `layer` has a record of a lost block.
     fn note_lost(&self, layer: &Layer) {
         let tree = &mut self.layers.borrow_mut().tree;
         if tree.top().1 != layer.number {
@@ -417,13 +416,13 @@ impl PageMap {
         }
     }
 
-    /// Where the freezes stand. Taken before a lookup whose answer will be relocated.
+    /// Returns the current generation. Take it before the lookup of a block that will be relocated.
     #[must_use]
     pub fn generation(&self) -> Generation {
         Generation(self.generation.get())
     }
 
-    /// Whether nothing has changed since the runs of each layer were merged into one: the counts of bands are exact.
+    /// Whether the bands' reference counts are exact: nothing has changed since the runs of each layer were merged into one.
     #[must_use]
     pub fn is_exact(&self) -> bool {
         let layers = self.current_layers();
@@ -443,8 +442,9 @@ impl PageMap {
         self.installed.get() < self.generation.get()
     }
 
-    /// Enters a copy, of the same sequence, of the block that a lookup since `seen` found at `expected`. `false` when
-    /// the block was overwritten, trimmed or moved meanwhile, as far as memory knows: the copy is then garbage.
+    /// Enters `copy`, a relocated block with an unchanged sequence, which a lookup since generation `seen` found at
+    /// `expected`. Returns `false` if the records in memory show that the block was overwritten, trimmed or moved meanwhile.
+    /// The copy is then garbage.
     pub fn relocate(&self, lba: Lba, expected: &MapEntry, copy: MapEntry, seen: Generation) -> bool {
         debug_assert_eq!(expected.sequence, copy.sequence, "a copy keeps its sequence");
         let stands = |found: Option<(slot::Cell, bool)>| match found {
@@ -464,18 +464,18 @@ impl PageMap {
             return true;
         }
         let (in_delta, in_frozen) = (layer.delta.borrow().get(lba), frozen_cell(layer, lba));
-        // What stands in the delta is newer than what is frozen.
+        // A record in the delta is newer than a frozen record.
         if !stands(in_delta) || (in_delta.is_none() && !stands(in_frozen)) {
             return false;
         }
-        // Without a freeze since the lookup, everything newer than its answer is in the delta.
+        // Without a freeze since the lookup, every record that is newer than the lookup's result is in the delta.
         let settled = seen == self.generation();
         layer.delta.borrow_mut().insert(lba, copy, settled)
     }
 
     // Bands.
 
-    /// References to `band`, superseded ones that no merge has met included: an upper bound of its live blocks.
+    /// Returns an upper bound of the live blocks of `band`. It includes superseded records that no merge has removed.
     #[must_use]
     pub fn references(&self, band: BandId) -> u64 {
         let pages = self.page_references(band);
@@ -485,8 +485,8 @@ impl PageMap {
         pages + self.record_references(band)
     }
 
-    /// Live blocks of `band`, as far as that can be told without reading the map: for choosing what to compact. Nothing
-    /// is freed because of it.
+    /// Estimates the live blocks of `band` without reading the map. The estimate serves to choose bands for compaction, and
+    /// never decides that a band is freed.
     #[must_use]
     pub fn live_estimate(&self, band: BandId) -> u64 {
         let pages = self.page_references(band);
@@ -497,34 +497,33 @@ impl PageMap {
         pages + self.record_references(band).saturating_sub(dead)
     }
 
-    /// Blocks that are dead by the same estimate, and more than `band` has: they lie in others. A sample of a large TRIM
-    /// stands for many bands, and is entered for the one it was found in.
+    /// Returns by how much the estimate of dead blocks exceeds the records of `band`. These dead blocks lie in other bands:
+    /// a sample from a large TRIM stands for many bands, but is counted for the band in which it was found.
     #[must_use]
     pub fn dead_elsewhere(&self, band: BandId) -> u64 {
         let dead = self.garbage.borrow().of(band) as u64;
         dead.saturating_sub(self.record_references(band))
     }
 
-    /// Says whether [`PageMap::live_estimate`] is worth many reads: where space is short.
+    /// Sets whether checkpoints spend more reads on an accurate [`PageMap::live_estimate`], as when space is low.
     pub fn survey_closely(&self, closely: bool) {
         self.surveys_closely.set(closely);
     }
 
-    /// Whether a root built from [`PageMap::snapshot`] at this moment needs `band`, or what changed since does.
+    /// Whether `band` is needed by a root built from [`PageMap::snapshot`] now, or by a change since the freeze.
     ///
-    /// A band may be freed with the publication of that root when this says `false` **and** nothing was appended
-    /// to the band since the freeze: the map does not know which bands hold records of TRIMs that only a
-    /// replay would find.
+    /// A band may be freed with the publication of that root if this returns `false` **and** nothing was appended to the
+    /// band since the freeze. The map does not know which bands hold TRIM records that only a replay would find.
     #[must_use]
     pub fn refers_to(&self, band: BandId) -> bool {
         let said = self.evacuated.borrow().get(&band).copied();
         let outdone = said.is_some_and(|said| said < self.installed.get());
-        // Map blocks are counted exactly, so no word of the engine overrides their count.
+        // Map blocks are counted exactly, so `evacuated` does not override their count.
         self.page_references(band) > 0 || (!outdone && self.record_references(band) > 0)
     }
 
-    /// Says that every host block of `band` was looked up and none is live any more: dead, or relocated and entered.
-    /// What older runs still say of it will never win, and counts as nothing once the present delta has become a run.
+    /// Records that every host block of `band` was looked up, and is dead or has been relocated and entered. The band's
+    /// records in older runs can never win a lookup, and stop counting once the present delta has become a run.
     pub fn evacuated(&self, band: BandId) {
         let generation = self.generation.get();
         self.evacuated.borrow_mut().entry(band).or_insert(generation);
@@ -543,7 +542,7 @@ impl PageMap {
         }
     }
 
-    /// References to `band` since the last freeze. What they supersede in the runs still counts as live.
+    /// Returns the references to `band` since the last freeze. The records in runs that they supersede still count as live.
     pub(crate) fn unfrozen_references(&self, band: BandId) -> u64 {
         let layers = self.current_layers();
         let unwritten = layers.unwritten.borrow();
@@ -557,7 +556,7 @@ impl PageMap {
         self.sum_counts(|counts| counts.of(band))
     }
 
-    /// Adds up a figure of the counts of all records, in memory and in runs.
+    /// Sums `figure` over the band counts of all records, in memory and in runs.
     fn sum_counts(&self, figure: impl Fn(&BandCounts) -> u64) -> u64 {
         let in_memory = |layer: &Rc<Layer>| {
             let frozen = layer.frozen.borrow();
@@ -579,7 +578,7 @@ impl PageMap {
         self.page_counts.borrow().of(band) + self.pending_counts.borrow().of(band)
     }
 
-    /// Counts a block of `run` for the band `to` instead of `from`.
+    /// Moves the count of one block of `run` from band `from` to band `to`.
     fn count_moved_page(&self, run: &Run, from: BandId, to: BandId) {
         let counted = run.page_counts.borrow().of(from).min(1);
         for counts in [&run.page_counts, &self.page_counts] {
@@ -590,22 +589,22 @@ impl PageMap {
 
     // Memory.
 
-    /// Another limit of the cache than [`MapSettings::cache_bytes`]: what does not fit is dropped now.
+    /// Sets a memory limit in place of [`MapSettings::cache_bytes`], and evicts at once what exceeds the limit.
     pub fn set_cache_limit(&self, bytes_max: usize) {
         if self.memory_max.replace(bytes_max) != bytes_max {
             self.share_memory();
         }
     }
 
-    /// Bytes that the cache and the filters hold now.
+    /// Returns the bytes that the cache and the filters hold now.
     #[must_use]
     pub fn cached_bytes(&self) -> usize {
         self.pages.cached_bytes() + self.filter_bytes.get()
     }
 
-    // Figures.
+    // Statistics.
 
-    /// Figures as of now.
+    /// Returns the current statistics.
     #[must_use]
     pub fn stats(&self) -> MapStats {
         let (layers, runs) = (self.current_layers(), self.runs.borrow());
@@ -626,7 +625,7 @@ impl PageMap {
         self.runs.borrow().get(&number).cloned()
     }
 
-    /// What the next run will be called, or the next root's tables.
+    /// Returns the number that the next run, or the next root's tables, will get.
     pub(crate) fn next_run_number(&self) -> u32 {
         self.run_next.get()
     }
@@ -641,7 +640,7 @@ impl PageMap {
     }
 }
 
-/// What is frozen of `lba` in `layer`, with whether it is settled.
+/// Returns the frozen record of `lba` in `layer`, and whether it is settled: no older run can have a higher sequence.
 fn frozen_cell(layer: &Layer, lba: Lba) -> Option<(slot::Cell, bool)> {
     layer.frozen.borrow().as_ref()?.get(lba)
 }

@@ -1,5 +1,5 @@
-//! What the engine needs from outside. `incarnation` implements it over the drives of the cluster and the metadata
-//! service, all but [`Env`], which the agent has; tests implement it over memory and a simulated clock.
+//! The traits through which the engine reaches the outside. The agent implements [`Env`]. `incarnation` implements the
+//! drives, the lease and the directory over the cluster. Tests implement the traits over memory and a simulated clock.
 //!
 //! Architecture invariant: this crate reads no clock, draws no randomness, opens nothing and spawns on no
 //! runtime of its own.
@@ -23,7 +23,7 @@ use crate::map::Changes;
 pub struct Timestamp(pub u64);
 
 impl Timestamp {
-    /// This much later.
+    /// Returns the time `duration` later.
     #[must_use]
     pub fn after(self, duration: Duration) -> Self {
         Self(
@@ -32,49 +32,49 @@ impl Timestamp {
         )
     }
 
-    /// How long ago `earlier` was then.
+    /// Returns the time from `earlier` to `self`, or zero if `earlier` is later.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// Clock, timers, tasks and randomness of the thread the engine lives on.
+/// The clock, timers, tasks and randomness of the thread that runs the engine.
 pub trait Env {
-    /// Now.
+    /// Returns the current time.
     fn now(&self) -> Timestamp;
-    /// Now, or when the batch of commands began that is being handled: cheaper, and never for a lease.
+    /// Returns the current time, or the start of the batch of commands being handled. Cheaper, but never valid for a lease.
     fn recent(&self) -> Timestamp {
         self.now()
     }
     /// Completes at or after `deadline`.
     fn sleep_until(&self, deadline: Timestamp) -> PooledFuture<()>;
-    /// Lets hosts have their turn, if it is time for that. Long computations ask every few microseconds.
+    /// Yields to the commands of hosts, if the time slice is used up. Long computations call this every few microseconds.
     fn give_way(&self) -> PooledFuture<()> {
         PooledFuture::new(crate::sync::yield_now())
     }
-    /// Completes when whatever has arrived meanwhile has had its turn. `None` unless this thread looks for arrivals again and
-    /// again anyway: nobody keeps it awake by this.
+    /// Returns a future that completes once the thread has polled for new arrivals and handled them. Returns `None` unless
+    /// the thread is busy-polling anyway, so that the caller cannot keep the thread awake.
     fn look(&self) -> Option<PooledFuture<()>> {
         None
     }
-    /// Whether a computation should go to [`Self::hand_over`]. `is_large` says that it takes much longer than that does.
+    /// Whether a computation should go to [`Self::hand_over`]. `is_large` says that it takes much longer than a handover.
     fn hands_over(&self, _is_large: bool) -> bool {
         false
     }
-    /// Has a computation run on any thread, after any delay.
+    /// Runs `job` on any thread, after any delay.
     fn hand_over(&self, job: Job) {
         job.run();
     }
     /// Runs a task on this thread until it ends.
     fn spawn(&self, task: LocalBoxFuture<'static, ()>);
-    /// A random number, seeded in tests.
+    /// Returns a random number. Tests seed the generator.
     fn random_u64(&self) -> u64;
 }
 
-/// The drives of the cluster as this node reaches them: local or over the fabric, with the incarnation's identity.
+/// This node's access to the drives of the cluster, locally or over the fabric, with the incarnation's identity.
 pub trait Drives {
-    /// `None` while the drive is unreachable or unknown. Offsets are the drive namespace's own.
+    /// Returns `None` while the drive is unreachable or unknown. The device's offsets are those of the drive's namespace.
     fn device(&self, drive: DriveId) -> Option<Device>;
 
     /// Returns the class and the indirection unit of `drive`, reachable or not.
@@ -82,30 +82,30 @@ pub trait Drives {
         Media::default()
     }
 
-    /// Returns the cache for the hosts' reads of rotating drives, if this node has one.
+    /// Returns the cache for the hosts' reads from rotating drives, if this node has such a cache.
     fn read_cache(&self) -> Option<Rc<crate::read_cache::ReadCache>> {
         None
     }
 }
 
-/// How long the word of the drives is good for, from when they were asked: an owner that has heard nothing since then
-/// answers no host. Its successor waits as long after its fence. The successor adds [`LEASE_DRIFT`] and the owner takes
-/// it off.
+/// How long the drives' confirmation of a registration is valid, from when the check was sent. An owner without a newer
+/// confirmation completes no command of a host. Its successor waits as long after its fence. The successor adds
+/// [`LEASE_DRIFT`] to this time, and the owner subtracts it.
 pub const LEASE: Duration = Duration::from_secs(1);
 
 /// How far the clocks of two servers may drift apart during a [`LEASE`].
 pub const LEASE_DRIFT: Duration = Duration::from_millis(10);
 
-/// What the lease knows of each drive (`docs/design/overview.md`, "The owner's lease").
+/// The results of the lease checks on each drive (`docs/design/overview.md`, "The owner's lease").
 pub trait Lease {
-    /// When the last check of this incarnation's registration on `drive` that succeeded was **sent**.
+    /// Returns when the last successful check of this incarnation's registration on `drive` was **sent**.
     fn confirmed_at(&self, drive: DriveId) -> Option<Timestamp>;
 }
 
 /// The metadata service, as the engine uses it: per band and per root, never per I/O.
 ///
-/// Every call carries (volume, epoch) and is refused when stale. Implementations retry until they have an
-/// answer from a leader; a lost answer is retried with the same content, and the service recognises it.
+/// Every change carries (volume, epoch), and is refused if the epoch is stale. Implementations retry until a leader replies.
+/// After a lost reply they repeat the same request, which the service recognises as a repetition.
 pub trait Directory {
     /// Asks for `count` fresh bands for `epoch`. Their number, width and chunk size may differ from the request.
     fn grant_bands(
@@ -117,7 +117,7 @@ pub trait Directory {
         purpose: BandPurpose,
     ) -> LocalBoxFuture<'static, Result<Vec<Band>, DirectoryError>>;
 
-    /// Does [`Self::grant_bands`] in the volume's fast pool.
+    /// Like [`Self::grant_bands`], in the volume's fast pool.
     fn grant_fast_bands(
         &self,
         _volume: VolumeId,
@@ -129,11 +129,11 @@ pub trait Directory {
         Box::pin(std::future::ready(Err(DirectoryError::Unavailable)))
     }
 
-    /// Records a checkpoint, by compare-and-swap; answers the new root version.
+    /// Records a checkpoint by compare-and-swap, and returns the new root version.
     fn publish_root(&self, update: RootUpdate) -> LocalBoxFuture<'static, Result<u64, DirectoryError>>;
 
-    /// Ends `recovered` at `ended_at` and makes `update.epoch` the serving epoch, in one command.
-    /// Until it is committed nothing of the new epoch counts.
+    /// Ends epoch `recovered` at stripe `ended_at` and makes `update.epoch` the serving epoch, in one command. Until that
+    /// command is committed, nothing that the new epoch has written is valid.
     fn finish_takeover(
         &self,
         update: RootUpdate,
@@ -141,11 +141,11 @@ pub trait Directory {
         ended_at: StripeNumber,
     ) -> LocalBoxFuture<'static, Result<u64, DirectoryError>>;
 
-    /// The volume's bands as they are now: chunks may have been replaced by a rebuild.
+    /// Returns the volume's bands as they are now. A rebuild may have replaced chunks since the grant.
     fn bands(&self, volume: VolumeId) -> LocalBoxFuture<'static, Result<Vec<Band>, DirectoryError>>;
 
     /// Asks for a fresh chunk for an attempt to rebuild `column` of `band`, which the caller knows at `version`. A call
-    /// after [`DirectoryError::Unavailable`] is another attempt, with another chunk; the earlier one is given up.
+    /// after [`DirectoryError::Unavailable`] starts another attempt with another chunk, and aborts the earlier attempt.
     fn grant_replacement(
         &self,
         volume: VolumeId,
@@ -155,9 +155,9 @@ pub trait Directory {
         version: u64,
     ) -> LocalBoxFuture<'static, Result<Replacement, DirectoryError>>;
 
-    /// Puts a rebuilt chunk in its column's place, by compare-and-swap on the band's version; answers the band as it is
-    /// then. Every write that was sent to the chunk has completed, durably, and no other will be sent. `settled` says
-    /// whether every write of this epoch to the chunk that is replaced has completed too.
+    /// Installs a rebuilt chunk as its column, by compare-and-swap on the band's version, and returns the updated band.
+    /// Every write to the new chunk must have completed durably, and no further write may be sent. `settled` says whether
+    /// every write of this epoch to the replaced chunk has completed with a known outcome.
     fn install_replacement(
         &self,
         volume: VolumeId,
@@ -166,8 +166,8 @@ pub trait Directory {
         settled: bool,
     ) -> LocalBoxFuture<'static, Result<Band, DirectoryError>>;
 
-    /// Gives back the chunk of an attempt that ends without an installation. `settled` says whether every write that
-    /// was sent to it has completed.
+    /// Gives back the chunk of an attempt that ends without an installation. `settled` says whether every write to the chunk
+    /// has completed with a known outcome.
     fn return_replacement(
         &self,
         volume: VolumeId,
@@ -176,7 +176,7 @@ pub trait Directory {
         settled: bool,
     ) -> LocalBoxFuture<'static, Result<(), DirectoryError>>;
 
-    /// Returns bands that were granted and never written.
+    /// Gives back bands that were granted and never written.
     fn return_bands(
         &self,
         volume: VolumeId,
@@ -184,8 +184,8 @@ pub trait Directory {
         bands: Vec<BandId>,
     ) -> LocalBoxFuture<'static, Result<(), DirectoryError>>;
 
-    /// Frees bands of earlier epochs that hold nothing, while the volume opens. If they are all its bands, it loses its
-    /// root too.
+    /// Frees bands of earlier epochs that hold no data, while the volume opens. If these are all of the volume's bands, the
+    /// volume loses its root too.
     fn release_bands(
         &self,
         _volume: VolumeId,
@@ -195,8 +195,8 @@ pub trait Directory {
         Box::pin(std::future::ready(Err(DirectoryError::Unavailable)))
     }
 
-    /// Returns a band that a recovery must not decide on without the `unread` drives, because other drives of it are
-    /// outdated. Call it after the scan: a drive is known to be outdated before it serves.
+    /// Returns a band that a recovery must not decide on without the `unread` drives, because other drives of the band are
+    /// outdated. Call this after the scan: a drive is known to be outdated before it serves.
     fn awaited_band(
         &self,
         _volume: VolumeId,
@@ -205,7 +205,7 @@ pub trait Directory {
         Box::pin(std::future::ready(None))
     }
 
-    /// Returns whether a rebuild in `band` must wait for the `unread` drives, for the same reason.
+    /// Returns whether a rebuild in `band` must wait for the `unread` drives, because other drives of the band are outdated.
     fn rebuild_waits(
         &self,
         _volume: VolumeId,
@@ -216,25 +216,26 @@ pub trait Directory {
     }
 }
 
-/// Encrypts and decrypts whole blocks. The same sequence never comes with other contents.
+/// Encrypts and decrypts whole blocks. The engine never encrypts different contents with the same sequence.
 pub trait Cipher {
     /// Fills `stored` with the ciphertext of `plain`.
     fn encrypt(&self, sequence: Sequence, plain: &[u8], stored: &mut [u8]);
     /// Undoes [`Self::encrypt`].
     fn decrypt(&self, sequence: Sequence, stored: &[u8], plain: &mut [u8]);
-    /// Returns a copy for another thread. Without one, the volume's blocks are encrypted on its own thread.
+    /// Returns a copy of the cipher for another thread. With `None`, blocks are encrypted on the volume's own thread.
     fn duplicate(&self) -> Option<Box<dyn Cipher + Send>> {
         None
     }
 }
 
-/// The snapshot that a clone was made from, wherever it is served. Its blocks have 4 KiB.
+/// The snapshot that a clone was made from, on whichever node it is served. Its blocks have 4 KiB.
 pub trait Base {
-    /// Returns its size in blocks.
+    /// Returns the snapshot's size in blocks.
     fn blocks(&self) -> u64;
-    /// Reads at most [`BASE_READ_BLOCKS`]. The caller retries after any error but [`Unrecovered`](weft_block::BlockError::Unrecovered).
+    /// Reads at most [`BASE_READ_BLOCKS`]. The caller retries after any error but
+    /// [`Unrecovered`](weft_block::BlockError::Unrecovered).
     fn read(&self, range: LbaRange) -> Io<Bytes>;
-    /// Returns a page of the blocks from `from` on that may have data, or `None` if it does not respond.
+    /// Returns one page of the list of blocks from `from` on that may have data, or `None` if the base does not respond.
     fn allocated(&self, from: Lba) -> LocalBoxFuture<'static, Option<Changes>>;
 }
 
@@ -249,51 +250,51 @@ pub trait Pace {
     fn end_step(&self, started: Timestamp, bytes: u64);
 }
 
-/// Why the metadata service did not do it.
+/// Why a request to the metadata service failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DirectoryError {
-    /// The epoch is no longer the volume's: stop serving.
+    /// The epoch is no longer the volume's current epoch. The engine must stop serving.
     #[error("epoch {epoch} is stale, the volume is at {current}")]
     Stale {
-        /// The caller's.
+        /// The caller's epoch.
         epoch: Epoch,
-        /// The volume's.
+        /// The volume's current epoch.
         current: Epoch,
     },
-    /// The root is not the one that was expected.
+    /// The current root is not the root that the caller expected.
     #[error("root version {expected} expected, {current} found")]
     RootConflict {
-        /// The caller's.
+        /// The root version that the caller expected.
         expected: u64,
-        /// The volume's.
+        /// The volume's current root version.
         current: u64,
     },
-    /// The band was freed, a column of it was replaced, or the attempt to rebuild it was given up: look again.
+    /// The band was freed, one of its columns was replaced, or the attempt to rebuild it was aborted. Fetch the band again.
     #[error("band {band} has changed: it was freed, a column was replaced, or its rebuild was aborted")]
     BandChanged {
-        /// Which.
+        /// The band that has changed.
         band: BandId,
     },
-    /// No space for the purpose asked.
+    /// The pool has no space for a request of this purpose.
     #[error("no space left in the pool")]
     NoSpace,
-    /// Fewer healthy failure domains than 1 + m.
+    /// The pool has fewer than 1 + m healthy failure domains.
     #[error("{available} failure domains available, {needed} needed")]
     TooFewDomains {
-        /// Domains with space and in service.
+        /// The number of failure domains that are in service and have space.
         available: u32,
-        /// 1 + m.
+        /// The number of failure domains that a band needs: 1 + m.
         needed: u32,
     },
     /// The volume is being deleted or does not exist.
     #[error("no such volume")]
     NoSuchVolume,
-    /// No answer; the caller may repeat the same request.
+    /// The service did not reply. The caller may repeat the same request.
     #[error("metadata service unreachable")]
     Unavailable,
 }
 
-/// Everything one engine is given.
+/// The implementations of these traits that one engine uses.
 #[derive(Clone)]
 pub struct Seams {
     /// Clock, timers, tasks, randomness.

@@ -1,18 +1,18 @@
-//! The header block of a shard: who wrote what, where.
+//! The header block of a shard, which records the stripe's writer, location and contents.
 //!
 //! ```text
 //! row r      header: common part │ shard part │ table of blocks and zero records
 //! row r+1 …  d payload blocks
 //! ```
 //!
-//! The common part and the table are the same in every shard of a stripe, so any shard alone tells what the
-//! stripe holds. Both parts are authenticated with a key that guests never see (keyed BLAKE3, 16 bytes), so a
-//! guest's data can never be taken for a header: the common part once per stripe, the shard part with a
-//! second tag over the first one and 16 more bytes. Of the table its checksum is authenticated, which tells damage as
-//! well as a tag would, in a fiftieth of the time.
+//! The common part and the table are the same in every shard of a stripe, so any one shard tells what the stripe holds. The
+//! common part and the shard part each have a tag (keyed BLAKE3, 16 bytes). Guests never see the key, so a guest's data can
+//! never be mistaken for a header. The common tag is computed once per stripe. The shard tag covers the common tag and 16
+//! more bytes. The common tag covers only a checksum of the table, which detects damage as well as a tag over the table
+//! would, in a fiftieth of the time.
 //!
-//! Parsing is the one place where bytes of a drive become a [`StripeHeader`]: identity, place and bounds are
-//! checked here and nowhere later. `docs/format/stripe.md` is the page.
+//! Parsing is the only place where bytes from a drive become a [`StripeHeader`]: identity, location and bounds are checked
+//! here and nowhere later. The format is specified in `docs/format/stripe.md`.
 
 use std::fmt;
 
@@ -30,25 +30,25 @@ use crate::entry::{ColumnSet, Shape};
 
 /// First bytes of every header block.
 pub const MAGIC: [u8; 8] = *b"WEFTSTRP";
-/// The versions there are: 1, the first, had crc32c for the checksums of blocks and payloads; 2 has those of
-/// [`super::checksum`]; 3 has a checksum of the table, where 2 had the table in its tag.
+/// The version of a stripe without compressed blocks. Version 1 uses crc32c for blocks and payloads. Version 2 uses the
+/// checksums of [`super::checksum`], and its tag covers the table. In version 3 the tag covers a checksum of the table.
 pub const VERSION: u16 = 3;
 /// The version of a stripe with compressed blocks. Its table ends with the shard and the length of each block.
 pub const VERSION_PACKED: u16 = 4;
-/// Bytes that a block takes in that last part of the table.
+/// The bytes that each block adds to that last part of the table.
 const PACKED_BYTES: usize = 2;
-/// Read as well, so that an upgrade finds what was written before it.
+/// The previous version, which is still read, so that an upgraded agent finds the stripes written before the upgrade.
 const VERSION_BEFORE: u16 = 2;
-/// Room for block and zero records.
+/// The bytes of a header block that are available for block records and zero records.
 pub const TABLE_BYTES: usize = BLOCK_BYTES - size_of::<RawHeader>();
-/// Most payload blocks of a stripe, padding included. Bounded by the table; 128 leaves room for ten zero
+/// Most payload blocks of a stripe, padding included. The table's size bounds this number: 128 leaves room for ten zero
 /// records beside a full stripe.
 pub const BLOCKS_MAX: usize = 128;
 const _: () = assert!(BLOCKS_MAX * size_of::<RawBlock>() + 10 * size_of::<RawZeroes>() <= TABLE_BYTES);
 /// Most zero records of a stripe that carries no blocks.
 pub const ZEROES_MAX: usize = TABLE_BYTES / size_of::<RawZeroes>();
 
-/// The key that headers are authenticated with, from the drive labels of the cluster.
+/// The key that authenticates headers. It comes from the cluster's drive labels.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct HeaderKey(pub [u8; 32]);
 
@@ -80,9 +80,9 @@ struct RawHeader {
     skipped: U32,
     block_count: U16,
     zeroes_count: U16,
-    /// Of the fixed part and the table in use.
+    /// The length of the fixed part plus the used part of the table.
     length: U32,
-    /// CRC-64/NVME of the table in use.
+    /// CRC-64/NVME of the used part of the table.
     table_crc: U64,
     rsvd104: [u8; 24],
     common_tag: [u8; 16],
@@ -109,7 +109,7 @@ const _: () = assert!(COMMON_TAG_AT == 128);
 const _: () = assert!(SHARD_AT == 144);
 const _: () = assert!(SHARD_TAG_AT == 160);
 
-/// One block of the stripe.
+/// The stored record of one block of the stripe.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 struct RawBlock {
@@ -120,7 +120,7 @@ struct RawBlock {
 }
 const _: () = assert!(size_of::<RawBlock>() == 28);
 
-/// A range that reads as zeroes.
+/// The stored record of a range that reads as zeroes.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 struct RawZeroes {
@@ -131,43 +131,43 @@ struct RawZeroes {
 }
 const _: () = assert!(size_of::<RawZeroes>() == 32);
 
-/// A block that a stripe carries. [`StripeHeader::position`] says where it lies.
+/// A block that a stripe carries. [`StripeHeader::position`] returns its location in the stripe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockRecord {
-    /// Which block of the volume (or of its page map).
+    /// The block's address in the volume, or in the volume's page map.
     pub lba: Lba,
-    /// Which version of it.
+    /// The version of the block.
     pub sequence: Sequence,
-    /// [`super::checksum::block_crc`] of its bytes.
+    /// The [`super::checksum::block_crc`] of the block's bytes.
     pub crc: u32,
 }
 
-/// TRIM, Write Zeroes or blocks that were all zeroes: `range` reads as zeroes since `sequence`.
+/// Records a TRIM, a Write Zeroes or a write of all-zero blocks: `range` reads as zeroes from `sequence` on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ZeroRecord {
-    /// In 4 KiB blocks.
+    /// The range, in 4 KiB blocks.
     pub range: LbaRange,
-    /// Which version of every block in it.
+    /// The version of every block in the range.
     pub sequence: Sequence,
 }
 
-/// Everything that is the same in all shards of a stripe.
+/// The header fields that are the same in all shards of a stripe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StripeHeader {
     /// The cluster.
     pub cluster: ClusterId,
-    /// The volume that wrote it.
+    /// The volume that wrote the stripe.
     pub volume: VolumeId,
-    /// The layer its blocks belong to.
+    /// The layer that the stripe's blocks belong to.
     pub layer: LayerId,
     /// The owner's epoch.
     pub epoch: Epoch,
-    /// The band it lies in.
+    /// The band that holds the stripe.
     pub band: BandId,
-    /// Its number within the epoch.
+    /// The stripe's number within the epoch.
     pub stripe: StripeNumber,
-    /// H: every stripe of the epoch up to this one was complete, or its blocks completely re-appended, when this
-    /// one was written.
+    /// H, the closed-stripe watermark: when this stripe was written, every stripe of the epoch up to this number was
+    /// complete, or all its blocks had been appended again.
     pub closed_through: StripeNumber,
     /// Row of the header blocks.
     pub row: u32,
@@ -175,51 +175,51 @@ pub struct StripeHeader {
     pub d: u16,
     /// k and m of the band.
     pub geometry: Geometry,
-    /// Its columns.
+    /// The columns that the stripe occupies.
     pub shape: Shape,
-    /// What it carries. The rest of the payload is zeroes.
+    /// The blocks that the stripe carries. The rest of the payload is zeroes.
     pub blocks: List<BlockRecord>,
     /// Ranges that read as zeroes.
     pub zeroes: List<ZeroRecord>,
-    /// Where each block lies, if any is compressed. Otherwise it is empty.
+    /// The location of each block, if any block is compressed. Otherwise the list is empty.
     pub positions: List<Position>,
 }
 
 /// The part of a header that differs between the shards of a stripe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShardPart {
-    /// 0 … w−1 data, w … w+m−1 parity.
+    /// The shard's index in the stripe: 0 … w−1 for data, w … w+m−1 for parity.
     pub index: u8,
-    /// Where it lies.
+    /// The column that holds the shard.
     pub column: u8,
     /// [`super::checksum::payload_crc`] of this shard's d payload blocks.
     pub payload_crc: u32,
 }
 
-/// Why a block is not a header that belongs where it lies. Only [`HeaderError::NoMagic`] is ordinary: payload
-/// and unwritten rows look like that.
+/// Why a block is not a valid header for its location. Only [`HeaderError::NoMagic`] is normal: payload and unwritten rows
+/// give that error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderError {
     /// Not a header at all, or truncated.
     #[error("not a stripe header")]
     NoMagic,
-    /// Authentic and written for this band, but by a newer release. The stripe may hold acknowledged writes, so the
-    /// caller must fail: it must not treat the header as absent.
+    /// Authentic and written for this band, but by a newer release. The stripe may hold acknowledged writes, so the caller
+    /// must fail, and must not treat the header as absent.
     #[error("unknown stripe header version {0}")]
     Version(u16),
-    /// A tag does not match: damaged, or not written by this cluster.
+    /// A tag does not match: the header is damaged, or was not written by this cluster.
     #[error("stripe header is not authentic")]
     NotAuthentic,
-    /// Authentic, but of another cluster, volume, epoch, band, row or column: a misdirected read or write, or an
-    /// earlier life of the chunk.
+    /// Authentic, but for another cluster, volume, layer, epoch, band, row or column. The cause is a misdirected read or
+    /// write, or an earlier use of the chunk.
     #[error("stripe header belongs elsewhere")]
     Elsewhere,
-    /// Authentic and here, but its numbers do not fit together.
+    /// Authentic and in the right location, but its fields contradict each other or the band.
     #[error("stripe header is inconsistent")]
     Inconsistent,
 }
 
-/// A stripe's header block with the common part filled in, from which each shard's is made.
+/// A stripe's header block with the common part filled in, from which the header of each shard is made.
 #[derive(Clone)]
 pub struct HeaderTemplate {
     block: Bytes,
@@ -227,8 +227,8 @@ pub struct HeaderTemplate {
 }
 
 impl HeaderTemplate {
-    /// Returns the template of an existing stripe, in the version that the stripe was written in. `block` is one of its
-    /// headers that [`StripeHeader::parse`] has accepted. Bytes that no tag covers are zeroed, since they may be damaged.
+    /// Returns the template of an existing stripe, in the version that the stripe was written in. `block` is a header of the
+    /// stripe that [`StripeHeader::parse`] has accepted. Bytes that no tag covers are zeroed, since they may be damaged.
     pub(crate) fn from_parsed(block: &[u8], key: &HeaderKey) -> Self {
         let (raw, _) = RawHeader::ref_from_prefix(block).expect("the header was parsed");
         let mut block = BytesMut::from(block);
@@ -240,7 +240,7 @@ impl HeaderTemplate {
         }
     }
 
-    /// The header block of one shard.
+    /// Returns the header block of one shard.
     #[must_use]
     pub fn shard(&self, part: ShardPart) -> Bytes {
         let mut block = BytesMut::from(&self.block[..]);
@@ -260,7 +260,7 @@ impl StripeHeader {
         Self::has_room_if(false, blocks, zeroes)
     }
 
-    /// Does [`Self::has_room`] for a stripe that may have compressed blocks.
+    /// Like [`Self::has_room`], for a stripe that has compressed blocks if `is_packed`.
     #[must_use]
     pub fn has_room_if(is_packed: bool, blocks: usize, zeroes: usize) -> bool {
         blocks <= BLOCKS_MAX && table_bytes(is_packed, blocks, zeroes) <= TABLE_BYTES
@@ -272,7 +272,7 @@ impl StripeHeader {
         position(&self.positions, self.d.into(), index)
     }
 
-    /// Whether the blocks in the `payload` of a shard match their checksums. A parity shard has none.
+    /// Whether the blocks in the `payload` of a shard match their checksums. A parity shard has no blocks, and matches.
     #[must_use]
     pub fn matches_blocks(&self, shard: u8, payload: &[u8]) -> bool {
         self.blocks.iter().enumerate().all(|(index, record)| {
@@ -286,7 +286,7 @@ impl StripeHeader {
     ///
     /// # Panics
     ///
-    /// If the tables do not fit: the batcher asks [`Self::has_room`] first.
+    /// If the table does not fit. The caller checks [`Self::has_room`] first.
     #[must_use]
     pub fn template(&self, key: &HeaderKey) -> HeaderTemplate {
         let is_packed = !self.positions.is_empty();
@@ -385,7 +385,7 @@ impl StripeHeader {
             usize::from(raw.zeroes_count.get()),
         );
         let is_packed = raw.version.get() == VERSION_PACKED;
-        // The length sizes what is checked, so it is bounded first.
+        // The length selects the bytes to authenticate, so check its bounds first.
         if length > block.len().min(BLOCK_BYTES)
             || length != size_of::<RawHeader>() + table_bytes(is_packed, block_count, zeroes_count)
             || !raw.is_authentic(key, &block[..length])
@@ -446,8 +446,8 @@ impl StripeHeader {
         Ok((header, raw.shard_part()))
     }
 
-    /// Parses a block whose band is not known, as a scan of a whole drive must. Nothing confirms that the header lies
-    /// where it says.
+    /// Parses a block whose band is not known, as in the scan of a whole drive. This does not check that the header lies at
+    /// the location that it names.
     pub fn parse_anywhere(
         block: &[u8],
         key: &HeaderKey,
@@ -457,7 +457,7 @@ impl StripeHeader {
         if raw.magic != MAGIC {
             return Err(HeaderError::NoMagic);
         }
-        // In a header of an unknown version these bytes may mean something else, so they must not hide it.
+        // An unknown version may use these bytes differently, so an invalid geometry must not hide such a header.
         let geometry = Geometry::with_optional_parity(raw.k, raw.m).unwrap_or(Geometry { k: 1, m: 0 });
         let band = Band {
             id: BandId(raw.band.get()),
@@ -473,8 +473,8 @@ impl StripeHeader {
         Self::parse(block, key, cluster, &band, raw.row.get(), raw.column)
     }
 
-    /// Whether `block` names this place as its own, authentic or not. If [`Self::parse`] does not take it, it is a
-    /// header that was damaged or torn: nobody else writes all of that by chance, and guests see none of it.
+    /// Whether `block` names this location as its own, authentic or not. If [`Self::parse`] rejects such a block, it is a
+    /// damaged or torn header: other data does not match all these fields by chance, and guests never see their values.
     #[must_use]
     pub fn names(block: &[u8], cluster: ClusterId, band: BandId, row: u32, column: u8) -> bool {
         RawHeader::ref_from_prefix(block).is_ok_and(|(raw, _)| {
@@ -482,10 +482,10 @@ impl StripeHeader {
         })
     }
 
-    /// The shard part of another header of this stripe, found in `column` at the same row. `known` is the block that
-    /// this header was parsed from: where both have the same common part and table, those need not be checked and read
-    /// again, which is most of what [`Self::parse`] costs. `None` of any other block: that may be a header all the
-    /// same, of something else.
+    /// Returns the shard part of `block`, if that is another header of this stripe, found in `column` at the same row.
+    /// `known` is the block that `self` was parsed from. If both blocks have the same common part and table, these need not
+    /// be authenticated and decoded again, which is most of the cost of [`Self::parse`]. Returns `None` for any other block,
+    /// which may still be the header of another stripe.
     #[must_use]
     pub fn parse_sibling(
         &self,
@@ -509,8 +509,8 @@ impl StripeHeader {
 impl RawHeader {
     /// Classifies a block with the magic and an unknown version, using only the fields that every version keeps.
     ///
-    /// [`HeaderError::Version`] stops an engine, so it needs proof. Without the tag, a guest's data could cause it.
-    /// Without the identity, a stale header in a reused chunk could.
+    /// [`HeaderError::Version`] stops an engine, so it needs proof. Without the check of the tag, a guest's data could cause
+    /// that error. Without the check of the identity, a stale header in a reused chunk could.
     fn unknown_version(&self, key: &HeaderKey, cluster: ClusterId, band: &Band) -> HeaderError {
         if self.common_tag != common_tag(key, self.as_bytes()) {
             HeaderError::NotAuthentic
@@ -523,7 +523,7 @@ impl RawHeader {
         }
     }
 
-    /// Whether the common part and the table are as they were written. `used` begins with this.
+    /// Whether the common part and the table are intact and authentic. `used` is the block up to the end of the table.
     fn is_authentic(&self, key: &HeaderKey, used: &[u8]) -> bool {
         let table = &used[size_of::<Self>()..];
         if self.version.get() == VERSION_BEFORE {
@@ -548,7 +548,7 @@ fn table_bytes(is_packed: bool, blocks: usize, zeroes: usize) -> usize {
     blocks * block_bytes + zeroes * size_of::<RawZeroes>()
 }
 
-/// Does [`StripeHeader::position`] for a stripe with these `positions`, and `d` rows in each shard.
+/// Implements [`StripeHeader::position`] for a stripe with these `positions`, and `d` rows in each shard.
 #[inline]
 pub(crate) fn position(positions: &[Position], d: usize, index: usize) -> Position {
     positions.get(index).copied().unwrap_or_else(|| Position {
@@ -597,12 +597,13 @@ fn table_crc(table: &[u8]) -> u64 {
     checksum(CrcAlgorithm::Crc64Nvme, table)
 }
 
-/// Over the fixed part before the tag: 128 bytes, so it can never be a shard's input.
+/// Returns the tag over the 128 bytes that precede it. A shard tag's input has another length, so the tags cannot be
+/// confused.
 fn common_tag(key: &HeaderKey, block: &[u8]) -> [u8; 16] {
     truncate(blake3::keyed_hash(&key.0, &block[..COMMON_TAG_AT]))
 }
 
-/// Over the common tag and the shard part: 32 bytes, one compression.
+/// Returns the tag over the common tag and the shard part: 32 bytes, which take one BLAKE3 compression.
 fn shard_tag(key: &HeaderKey, block: &[u8]) -> [u8; 16] {
     truncate(blake3::keyed_hash(&key.0, &block[COMMON_TAG_AT..SHARD_TAG_AT]))
 }

@@ -1,17 +1,17 @@
-//! A drive of the simulated world: what it keeps, what it loses, and who may still write to it.
+//! A drive of the simulated world, with a model of its medium, its faults and its fences.
 //!
-//! What it models, each by the seed:
+//! The model has these parts, and the seed decides every random choice:
 //! - a latency for every command, so that commands complete in any order;
-//! - a volatile write cache: a write that was not durable may be lost with power, block by block or torn inside of one;
-//! - commands in flight when their sender dies ([`InFlight`]): lost, landed, partly landed, or landing later, until
-//!   the sender is fenced;
-//! - a fence ([`SimDrive::fence`]) that completes only when nothing of the fenced incarnation is left in
-//!   execution (Preempt and Abort), after which its writes get [`BlockError::ReservationConflict`];
-//! - faults: dead (and back again with what it held), stalled, slow, full or read-only, cut off from one incarnation,
-//!   bit flips, lost blocks, read errors, writes that are answered and never land or land elsewhere.
+//! - a volatile write cache: a power loss may drop writes that were not durable, block by block, or tear a block;
+//! - commands in flight when their sender dies ([`InFlight`]): they are lost, land, land in part, or land later, until the
+//!   sender is fenced;
+//! - a fence ([`SimDrive::fence`], Preempt and Abort) that completes only when no command of the fenced incarnation is left
+//!   in execution, after which that incarnation's writes get [`BlockError::ReservationConflict`];
+//! - faults: a drive that is dead (and may come back with its data), stalled, slow, full, read-only or cut off from one
+//!   incarnation; bit flips, lost blocks, read errors, and writes that succeed but never land, or land elsewhere.
 //!
-//! Blocks are 4096 bytes. The write of one block is atomic, as NVMe's AWUPF of 0 promises, unless
-//! [`DriveSpec::tear_bytes`] says 512.
+//! Blocks are 4096 bytes. The write of one block is atomic, as NVMe's AWUPF of 0 promises, unless [`DriveSpec::tear_bytes`]
+//! is 512.
 
 mod fencing;
 mod handle;
@@ -43,31 +43,31 @@ use super::rng::Rng;
 use super::world::{InFlight, Landed, World};
 use crate::seams::Timestamp;
 
-/// What kind of drive.
+/// The properties of a simulated drive.
 #[derive(Clone, Debug)]
 pub struct DriveSpec {
     /// Size in MiB.
     pub size_mib: u32,
-    /// Failure domain: bands take distinct ones.
+    /// The drive's failure domain. The columns of a band get distinct domains.
     pub domain: u32,
-    /// Whether completed writes that are not durable can be lost with power.
+    /// Whether a power loss can drop completed writes that are not durable.
     pub volatile_write_cache: bool,
-    /// What is written as a whole or not at all when power fails: 4096 or 512.
+    /// The unit that is written atomically when power fails: 4096 or 512 bytes.
     pub tear_bytes: usize,
     /// Shortest and longest time a command takes, in microseconds.
     pub latency_us: (u64, u64),
-    /// Longest transfer.
+    /// Longest transfer, in bytes.
     pub transfer_bytes_max: u32,
-    /// Its class and indirection unit. Drives of the class `scm` are the fast pool.
+    /// The drive's class and indirection unit. Drives of the class `scm` form the fast pool.
     pub media: Media,
-    /// Takes the place of `latency_us`.
+    /// A model of the drive's speed. If set, it replaces `latency_us`.
     pub speed: Option<Speed>,
-    /// The size of its chunks, if it is zoned.
+    /// The size of the drive's chunks, if the drive is zoned.
     pub zoned_size: Option<ChunkSize>,
 }
 
 impl DriveSpec {
-    /// A drive of `size_mib` without a volatile cache, alone in its failure domain.
+    /// Returns the properties of a drive of `size_mib` in failure domain `domain`, without a volatile cache.
     #[must_use]
     pub fn new(size_mib: u32, domain: u32) -> Self {
         Self {
@@ -84,18 +84,18 @@ impl DriveSpec {
     }
 }
 
-/// How a drive answers.
+/// How a drive responds to commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Health {
-    /// As it should.
+    /// The drive works normally.
     Serving,
-    /// It takes commands and answers none of them, until it serves again.
+    /// The drive accepts commands, but completes none until it serves again.
     Stalled,
-    /// It is not there. What it holds stays.
+    /// The drive is absent. It keeps its data.
     Dead,
 }
 
-/// A drive. Engines reach it through [`SimDrive::handle`] or [`SimDrives`].
+/// A simulated drive. Engines reach it through [`SimDrive::handle`] or [`SimDrives`].
 pub struct SimDrive {
     world: Weak<World>,
     id: DriveId,
@@ -116,28 +116,28 @@ struct State {
     cut: BTreeSet<IncarnationId>,
     /// Multiplies latencies, for a slow drive.
     slowness: u64,
-    /// Multiplies the latencies of writes once more.
+    /// A further factor for the latencies of writes.
     write_slowness: u32,
-    /// Bytes written over its life, for write amplification.
+    /// Bytes written over the drive's life, to measure write amplification.
     bytes_written: u64,
     reads: u64,
     /// Most commands in flight at once.
     in_flight_peak: usize,
-    /// What it refuses writes with.
+    /// The error with which writes are refused, if any.
     refuses_writes: Option<BlockError>,
     /// How many of the next writes go wrong, and how.
     astray: Option<(Astray, u32)>,
 }
 
-/// What a drive held at one moment.
+/// The contents of a drive at one moment.
 pub struct Image(Medium);
 
-/// How a drive betrays a write that it answers as done.
+/// How a write goes wrong although the drive reports success.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Astray {
-    /// It never reaches the medium.
+    /// The write never reaches the medium.
     Lost,
-    /// It lands this many blocks further on, over what is there.
+    /// The write lands this many blocks further on, and overwrites the data there.
     Misdirected(u64),
 }
 
@@ -145,13 +145,13 @@ struct Command {
     sender: IncarnationId,
     kind: Kind,
     reply: Option<Reply>,
-    /// Due while the drive was stalled.
+    /// Whether the command became due while the drive was stalled.
     overdue: bool,
 }
 
 enum Kind {
     Read(LbaRange),
-    /// `None` is zeroes.
+    /// A block that is `None` is zeroes.
     Write {
         start: u64,
         blocks: Vec<Option<Bytes>>,
@@ -203,19 +203,19 @@ impl SimDrive {
         })
     }
 
-    /// Its id.
+    /// Returns the drive's ID.
     #[must_use]
     pub fn id(&self) -> DriveId {
         self.id
     }
 
-    /// What it was made as.
+    /// Returns the properties with which the drive was created.
     #[must_use]
     pub fn spec(&self) -> &DriveSpec {
         &self.spec
     }
 
-    /// The device as `incarnation` reaches it.
+    /// Returns the device through which `incarnation` reaches the drive.
     #[must_use]
     pub fn handle(self: &Rc<Self>, incarnation: IncarnationId) -> Device {
         Rc::new(Handle {
@@ -224,25 +224,25 @@ impl SimDrive {
         })
     }
 
-    /// How it answers now.
+    /// Returns how the drive responds now.
     #[must_use]
     pub fn health(&self) -> Health {
         self.state.borrow().health
     }
 
-    /// Bytes written since it was made.
+    /// Returns the bytes written since the drive was created.
     #[must_use]
     pub fn bytes_written(&self) -> u64 {
         self.state.borrow().bytes_written
     }
 
-    /// What was sent to its medium since it was made.
+    /// Returns what was written to the medium since the drive was created.
     #[must_use]
     pub fn wear(&self) -> Wear {
         self.state.borrow().model.wear
     }
 
-    /// What its zones have met, if it has any.
+    /// Returns the counters of the drive's zones, or `None` unless the drive is zoned.
     #[must_use]
     pub fn zone_counts(&self) -> Option<ZoneCounts> {
         self.state
@@ -253,13 +253,13 @@ impl SimDrive {
             .map(|zones| zones.counts)
     }
 
-    /// Reads since it was made.
+    /// Returns the number of reads since the drive was created.
     #[must_use]
     pub fn reads(&self) -> u64 {
         self.state.borrow().reads
     }
 
-    /// Most commands it had in flight at once since this was asked last.
+    /// Returns the most commands that were in flight at once since the last call.
     pub fn take_in_flight_peak(&self) -> usize {
         let mut state = self.state.borrow_mut();
         let now = state.in_flight.len();
@@ -268,8 +268,8 @@ impl SimDrive {
 
     // Faults.
 
-    /// Changes how it answers. Commands in flight at a death are answered [`BlockError::Unknown`] and may have landed;
-    /// those that waited for a stalled drive go on when it serves again.
+    /// Changes how the drive responds. Commands in flight when it dies fail with [`BlockError::Unknown`], and may have
+    /// landed. Commands that waited for a stalled drive continue when it serves again.
     pub fn set_health(&self, health: Health) {
         self.state.borrow_mut().health = health;
         match health {
@@ -285,8 +285,8 @@ impl SimDrive {
         }
     }
 
-    /// Cuts the way between `incarnation` and this drive, or mends it. Commands under way are answered
-    /// [`BlockError::Unknown`] and go on.
+    /// Cuts or restores the connection between `incarnation` and this drive. At a cut, the commands in flight fail with
+    /// [`BlockError::Unknown`], but the drive still executes them.
     pub fn set_cut(&self, incarnation: IncarnationId, cut: bool) {
         let replies: Vec<Reply> = {
             let mut state = self.state.borrow_mut();
@@ -307,8 +307,8 @@ impl SimDrive {
         }
     }
 
-    /// Ends every command in flight without an answer, as the death of the server that runs the drive does: landed,
-    /// partly landed or lost. With `power` lost, the volatile cache is gone as well.
+    /// Simulates a crash of the drive's server: every command in flight ends with an unknown outcome, and lands, lands in
+    /// part or is lost. If `power` is lost too, writes in the volatile cache may be lost as well.
     pub fn restart(&self, power: bool) {
         if power {
             self.lose_power();
@@ -325,12 +325,12 @@ impl SimDrive {
         }
     }
 
-    /// Lets it refuse writes, as a thin drive does whose pool is full, or flash that is worn out; or take them again.
+    /// Makes writes fail, as on a thin drive whose pool is full, or on worn-out flash. With `None`, writes succeed again.
     pub fn refuse_writes(&self, with: Option<BlockError>) {
         self.state.borrow_mut().refuses_writes = with;
     }
 
-    /// Lets the next `count` writes go wrong although they are answered as done.
+    /// Makes the next `count` writes go wrong although they report success.
     pub fn set_astray(&self, how: Astray, count: u32) {
         self.state.borrow_mut().astray = (count > 0).then_some((how, count));
     }
@@ -355,7 +355,7 @@ impl SimDrive {
         self.state.borrow_mut().medium.lose(start, count);
     }
 
-    /// Takes an image of what the drive holds, its cache included.
+    /// Takes an image of the drive's contents, including its cache.
     #[must_use]
     pub fn image(&self) -> Image {
         let mut medium = self.state.borrow().medium.clone();
@@ -363,12 +363,12 @@ impl SimDrive {
         Image(medium)
     }
 
-    /// Makes the drive hold what it held when `image` was taken.
+    /// Resets the drive's contents to `image`.
     pub fn restore(&self, image: &Image) {
         self.state.borrow_mut().medium = image.0.clone();
     }
 
-    /// Makes reads of `block` fail, until it is written.
+    /// Makes reads of `block` fail until the block is written.
     pub fn set_read_error(&self, block: u64) {
         self.state.borrow_mut().medium.read_errors.insert(block);
     }
@@ -379,14 +379,14 @@ impl SimDrive {
         self.state.borrow().medium.holds(block)
     }
 
-    /// What a read of `block` would see.
+    /// Returns the data that a read of `block` would return.
     #[must_use]
     pub fn peek(&self, block: u64) -> Bytes {
         self.state.borrow().medium.current(block)
     }
 
-    /// Power fails and comes back: of what only the cache held, any subset of blocks is lost; commands in
-    /// flight land, partly land or are lost, and nobody hears of them.
+    /// Simulates a power loss and a restart. Any subset of the blocks that only the cache held is lost. Commands in flight
+    /// land, land in part or are lost, and their outcome is unknown to the sender.
     pub fn lose_power(&self) {
         let ids: Vec<u64> = self.state.borrow().in_flight.keys().copied().collect();
         for id in ids {
@@ -398,13 +398,13 @@ impl SimDrive {
         state.medium.lose_power(&mut state.rng, self.spec.tear_bytes);
     }
 
-    /// Whether a loss of power now would take nothing that was written to these blocks.
+    /// Whether all data that was written to these blocks would survive a power loss now.
     #[must_use]
     pub fn is_durable(&self, start: u64, count: u64) -> bool {
         self.state.borrow().medium.is_durable(start, count)
     }
 
-    /// Whether a write or deallocate of anybody that touches these blocks has been sent and has not ended.
+    /// Whether a write or deallocate of any sender to these blocks is in flight.
     #[must_use]
     pub fn has_writes_in_flight(&self, start: u64, count: u64) -> bool {
         self.state
@@ -422,7 +422,7 @@ impl SimDrive {
             })
     }
 
-    /// Meets the fate of a crashed sender's commands.
+    /// Ends or delays the commands of a sender that has crashed, as `in_flight` says.
     pub(super) fn crash(self: &Rc<Self>, sender: IncarnationId, in_flight: InFlight) {
         let ids: Vec<u64> = {
             let mut state = self.state.borrow_mut();
@@ -453,7 +453,7 @@ impl SimDrive {
                         }
                         1 => self.settle(id),
                         2 => self.abort(id, true),
-                        // Up to 50 ms: past most takeovers' first steps, unless the fence comes first.
+                        // Up to 50 ms, which is past the first steps of most takeovers, unless the fence comes first.
                         _ => {
                             let delay = self.state.borrow_mut().rng.between(1, 50_000);
                             self.settle_later(id, Duration::from_micros(delay));
@@ -483,7 +483,7 @@ impl SimDrive {
             return state.model.queue(&speed, world.now(), range, media_bytes) * state.slowness as u32;
         }
         let (low, high) = self.spec.latency_us;
-        // One in 64 takes ten times as long: the tail that makes commands overtake each other.
+        // One command in 64 takes ten times as long. This tail makes commands overtake each other.
         let tail = if state.rng.chance(1, 64) { 10 } else { 1 };
         Duration::from_micros(state.rng.between(low, high) * tail * state.slowness)
     }
@@ -573,7 +573,7 @@ impl SimDrive {
         self.answer_fences();
     }
 
-    /// A command takes effect and is answered.
+    /// Executes a command, and completes it.
     fn settle(&self, id: u64) {
         let Some(command) = self.state.borrow_mut().in_flight.remove(&id) else {
             return;
@@ -639,7 +639,7 @@ impl SimDrive {
         }
     }
 
-    /// A command ends without an answer that says how; with `landed`, part of a write took effect.
+    /// Ends a command with an unknown outcome. With `landed`, a random part of a write takes effect.
     fn abort(&self, id: u64, landed: bool) {
         let Some(command) = self.state.borrow_mut().in_flight.remove(&id) else {
             return;
@@ -731,7 +731,7 @@ impl State {
             .map_or(Effect::Lands, |zones| zones.execute(start, blocks))
     }
 
-    /// Whether command `id` writes to a zoned chunk for which lower rows are in flight.
+    /// Whether command `id` writes to a zoned chunk for which writes to lower rows are in flight.
     fn awaits_earlier_write(&self, id: u64) -> bool {
         let start_of = |command: &Command| match &command.kind {
             Kind::Write { start, blocks, .. } if blocks.iter().any(Option::is_some) => Some(*start),

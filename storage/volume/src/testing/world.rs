@@ -1,15 +1,15 @@
 //! The simulated world: one virtual clock, one executor and the drives, shared by every incarnation.
 //!
-//! Everything that happens is either a task being polled or an event at a point of virtual time; the seed picks
-//! among what could happen next. Time passes only when no task can run, so a simulated hour costs nothing and
-//! no test depends on how fast its machine is.
+//! Each step either polls a task or runs an event that is due at a point of virtual time. The seed picks among the tasks
+//! that can run. Time passes only when no task can run, so a simulated hour costs nothing, and no test depends on the speed
+//! of its machine.
 //!
-//! **Effects** are what outlives a process: a write, flush or deallocate that took effect on a drive, and a
-//! command that the metadata service committed. They are numbered from 1. A harness runs a script once to
-//! count them, and then once per effect with [`World::crash_after`], which stops the world right after that effect,
-//! before anyone hears of it.
+//! **Effects** are the changes that outlive a process: a write, flush or deallocate that took effect on a drive, and a
+//! command that the metadata service committed. They are numbered from 1. A harness runs a script once to count its effects,
+//! and then once per effect with [`World::crash_after`], which stops the world right after that effect, before any task
+//! learns of it.
 //!
-//! What it does not do: threads, sockets, real time. A task that spins without waiting hangs the test.
+//! The world has no threads, sockets or real time. A task that spins without waiting hangs the test.
 
 mod env;
 mod life;
@@ -35,7 +35,7 @@ use super::metadata::Metadata;
 use super::rng::Rng;
 use crate::seams::Timestamp;
 
-/// Virtual time after which a run that still waits for its condition is taken for hung.
+/// The virtual time after which a run that still waits for its condition counts as hung.
 const PATIENCE: Duration = Duration::from_secs(600);
 
 /// The world stopped because the effect given to [`World::crash_after`] happened.
@@ -46,11 +46,11 @@ type TaskId = u64;
 
 struct Task {
     incarnation: IncarnationId,
-    /// `None` while it is being polled.
+    /// `None` while the task is being polled.
     future: Option<LocalBoxFuture<'static, ()>>,
-    /// Puts it among the woken ones: made once, since a task is polled hundreds of times.
+    /// Adds the task to the list of woken tasks. It is created once, because a task is polled hundreds of times.
     waker: Waker,
-    /// Whether it is among those that can run.
+    /// Whether the task is in the list of tasks that can run.
     ready: bool,
     polls: u64,
 }
@@ -60,24 +60,24 @@ type Event = Box<dyn FnOnce(&Rc<World>)>;
 /// A write that takes effect on a drive.
 #[derive(Clone, Copy, Debug)]
 pub struct Landed<'a> {
-    /// Who sent it.
+    /// The incarnation that sent the write.
     pub sender: IncarnationId,
-    /// Where.
+    /// The drive that is written.
     pub drive: DriveId,
     /// The first block.
     pub start: u64,
-    /// What each block holds from now on; `None` is zeroes.
+    /// The data that the write has for each block. `None` is zeroes.
     pub blocks: &'a [Option<Bytes>],
-    /// Whether all of it does, and the sender may be told so.
+    /// Whether the whole write takes effect, so that the sender may see it succeed.
     pub whole: bool,
 }
 
-/// Told of every write that takes effect.
+/// A callback for every write that takes effect.
 pub type Landing = Rc<dyn Fn(&Landed<'_>)>;
 
 struct Core {
     now: Timestamp,
-    /// Draws the order of tasks. Devices and incarnations have streams of their own.
+    /// Draws the order of tasks. Devices and incarnations have random streams of their own.
     rng: Rng,
     tasks: HashMap<TaskId, Task, FixedState>,
     task_next: TaskId,
@@ -89,17 +89,17 @@ struct Core {
     effects: u64,
     crash_after: Option<u64>,
     stopped: bool,
-    /// Polls of tasks so far, and what is to happen after some number of them.
+    /// The number of polls of tasks so far. `interruptions` has the events that are due at a number of polls.
     polls: u64,
     interruptions: BTreeMap<u64, Event>,
     paused: usize,
     digest: u64,
-    /// What was woken and is being sorted in; empty between two steps.
+    /// The woken tasks while they are moved to `ready`. It is empty between two steps.
     woken: Vec<TaskId>,
 }
 
 impl Core {
-    /// One of the tasks that can run, by the seed.
+    /// Picks one of the tasks that can run, by the seed. Returns its index in `ready`.
     fn pick(&mut self) -> Option<usize> {
         if self.ready.is_empty() {
             return None;
@@ -115,14 +115,14 @@ impl Core {
         (!runnable.is_empty()).then(|| runnable[self.rng.index(runnable.len())])
     }
 
-    /// Goes into the digest: the order of everything that happens.
+    /// Mixes `what` into the digest, which stands for the order of everything that happens.
     fn digest(&mut self, what: u64) {
         let mixed = (self.digest ^ what).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.digest = mixed.rotate_left(23) ^ self.now.0;
     }
 }
 
-/// See the module. Held by the harness alone; everything else holds it weakly, so that dropping it ends every task.
+/// The simulated world; see the module. Only the harness holds a strong reference, so dropping the world ends every task.
 pub struct World {
     this: Weak<Self>,
     seed: u64,
@@ -133,12 +133,12 @@ pub struct World {
     violations: RefCell<Vec<String>>,
     landing: RefCell<Option<Landing>>,
     trace: Cell<bool>,
-    /// Draws which computations are handed to other threads, and their delays. `None` if none is.
+    /// Draws which computations are handed to other threads, and their delays. With `None`, no computation is handed over.
     jobs: RefCell<Option<Rng>>,
 }
 
 impl World {
-    /// An empty world.
+    /// Returns an empty world.
     #[must_use]
     pub fn new(seed: u64) -> Rc<Self> {
         Rc::new_cyclic(|this| Self {
@@ -177,13 +177,13 @@ impl World {
         self.this.upgrade()
     }
 
-    /// The seed it was made with.
+    /// Returns the seed with which the world was created.
     #[must_use]
     pub fn seed(&self) -> u64 {
         self.seed
     }
 
-    /// Virtual time.
+    /// Returns the virtual time.
     #[must_use]
     pub fn now(&self) -> Timestamp {
         self.core.borrow().now
@@ -203,10 +203,10 @@ impl World {
         drive
     }
 
-    /// A drive that was added.
+    /// Returns the drive with this ID.
     ///
     /// # Panics
-    /// When it was not.
+    /// If no such drive was added.
     #[must_use]
     pub fn drive(&self, id: DriveId) -> Rc<SimDrive> {
         self.find_drive(id).expect("a drive that was added")
@@ -216,7 +216,7 @@ impl World {
         self.drives.borrow().get(&id).cloned()
     }
 
-    /// All of them, in the order of their ids.
+    /// Returns all drives, in the order of their IDs.
     #[must_use]
     pub fn all_drives(&self) -> Vec<Rc<SimDrive>> {
         self.drives.borrow().values().cloned().collect()
@@ -224,7 +224,7 @@ impl World {
 
     // Effects.
 
-    /// How many effects there were.
+    /// Returns the number of effects so far.
     #[must_use]
     pub fn effects(&self) -> u64 {
         self.core.borrow().effects
@@ -235,14 +235,14 @@ impl World {
         self.core.borrow_mut().crash_after = Some(effect);
     }
 
-    /// Lets the world go on after [`World::crash_after`] stopped it.
+    /// Lets the world continue after [`World::crash_after`] has stopped it.
     pub fn go_on(&self) {
         let mut core = self.core.borrow_mut();
         core.stopped = false;
         core.crash_after = None;
     }
 
-    /// Counts one.
+    /// Counts one effect. `what` describes it for the trace.
     pub(super) fn effect(&self, what: impl FnOnce() -> String) {
         let mut core = self.core.borrow_mut();
         core.effects += 1;
@@ -259,12 +259,12 @@ impl World {
         }
     }
 
-    /// Prints each effect as it happens: for a person who debugs one seed.
+    /// Sets whether each effect is printed as it happens, for debugging one seed.
     pub fn trace_effects(&self, on: bool) {
         self.trace.set(on);
     }
 
-    /// Prints a line in the trace, if it is on.
+    /// Prints a line in the trace, if tracing is on.
     pub fn note(&self, what: impl FnOnce() -> String) {
         if self.trace.get() {
             println!("{:>10.3} ms {}", self.now().0 as f64 / 1e6, what());
@@ -273,13 +273,13 @@ impl World {
 
     // Violations.
 
-    /// Notes that an invariant was broken. Noted, not panicked, so that all of them print.
+    /// Records that an invariant was broken. This does not panic, so that all violations are printed.
     pub fn violation(&self, what: String) {
         self.note(|| format!("violation: {what}"));
         self.violations.borrow_mut().push(what);
     }
 
-    /// The invariants that were broken so far.
+    /// Returns the violations of invariants so far.
     #[must_use]
     pub fn violations(&self) -> Vec<String> {
         self.violations.borrow().clone()
@@ -293,7 +293,7 @@ impl World {
     /// [`Stopped`] at the effect given to [`World::crash_after`].
     ///
     /// # Panics
-    /// When nothing can run and no event is due, or after ten minutes of virtual time: both with the tasks that wait.
+    /// If no task can run and no event is due, or after ten minutes of virtual time. The message lists the waiting tasks.
     pub fn run_until(&self, mut condition: impl FnMut() -> bool) -> Result<(), Stopped> {
         let give_up = self.now().after(PATIENCE);
         loop {
@@ -357,12 +357,12 @@ impl World {
     /// [`Stopped`] at the effect given to [`World::crash_after`].
     pub fn run_for(&self, duration: Duration) -> Result<(), Stopped> {
         let deadline = self.now().after(duration);
-        // So that there is something to wait for when nothing else is due.
+        // This event lets time advance to the deadline even if nothing else is due.
         self.at(deadline, None, |_| {});
         self.run_until(|| self.now() >= deadline)
     }
 
-    /// Does one thing; false when there is nothing to do.
+    /// Polls one task, or runs the next event. Returns `false` if there is neither.
     fn step(&self) -> bool {
         let next = {
             let mut guard = self.core.borrow_mut();
@@ -411,7 +411,7 @@ impl World {
         true
     }
 
-    /// Does what was to happen after as many polls as there were.
+    /// Runs an event of `after_polls`, if one is due.
     fn interrupt(&self) {
         let due = {
             let mut core = self.core.borrow_mut();
@@ -435,7 +435,7 @@ impl World {
                     task.future = Some(future);
                     None
                 }
-                // Done, or its incarnation was crashed from inside the poll.
+                // The task has finished, or its incarnation was crashed from inside the poll.
                 _ => {
                     core.tasks.remove(&id);
                     Some(future)
@@ -484,7 +484,7 @@ impl World {
         core.ready.push(id);
     }
 
-    /// Does `event` after `polls` more polls of tasks: between any two awaits, not only where time passes.
+    /// Runs `event` after `polls` more polls of tasks. So it can happen between any two awaits, not only where time passes.
     pub fn after_polls(&self, polls: u64, event: impl FnOnce(&Rc<Self>) + 'static) {
         let mut core = self.core.borrow_mut();
         let mut due = core.polls + polls.max(1);
@@ -494,19 +494,19 @@ impl World {
         core.interruptions.insert(due, Box::new(event));
     }
 
-    /// Polls of tasks so far.
+    /// Returns the number of polls of tasks so far.
     #[must_use]
     pub fn polls(&self) -> u64 {
         self.core.borrow().polls
     }
 
-    /// Stands for the order of everything that has happened: equal for two runs of one seed.
+    /// Returns a hash of the order of everything that has happened. Two runs with the same seed have the same digest.
     #[must_use]
     pub fn digest(&self) -> u64 {
         self.core.borrow().digest
     }
 
-    /// Has every write that takes effect told to `landing`.
+    /// Calls `landing` for every write that takes effect.
     pub fn watch_landings(&self, landing: Landing) {
         *self.landing.borrow_mut() = Some(landing);
     }
@@ -518,7 +518,7 @@ impl World {
         }
     }
 
-    /// Does `event` at `time`; unless `owner` has crashed by then.
+    /// Runs `event` at `time`, unless `owner` has crashed by then.
     pub fn at(
         &self,
         time: Timestamp,
@@ -540,7 +540,7 @@ impl World {
 
 impl Drop for World {
     fn drop(&mut self) {
-        // Tasks and events first, while the rest still stands.
+        // Drop the tasks and events first, while the rest of the world still exists.
         let tasks = std::mem::take(&mut self.core.get_mut().tasks);
         let tasks: BTreeMap<_, _> = tasks.into_iter().collect();
         drop(tasks);
@@ -549,17 +549,17 @@ impl Drop for World {
     }
 }
 
-/// A task that was started and whose result is wanted.
+/// A handle to the result of a task that was started.
 pub struct Running<T>(Rc<RefCell<Option<T>>>);
 
 impl<T> Running<T> {
-    /// Whether it has ended and its result was not yet taken.
+    /// Whether the task has ended and its result has not been taken yet.
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.0.borrow().is_some()
     }
 
-    /// Its result, once.
+    /// Takes the task's result. Returns `None` before the task has ended, and after the result was taken.
     #[must_use]
     pub fn take(&self) -> Option<T> {
         self.0.take()

@@ -1,11 +1,11 @@
-//! A crash after every effect. Each script runs once to count its effects (writes that landed, commands that metadata
-//! committed), and then once per effect: the world stops right after that effect, the owner dies, what it
-//! had in flight is lost, lands, or lands in part or later; sometimes drives die with it, sometimes power fails.
-//! A new epoch takes over, and the checker verifies what it reads; it goes on writing, drives come back, and the
-//! checker runs again.
+//! Crashes the owner after every effect (a write that lands, or a command that the metadata service commits). Each script
+//! runs once to count its effects, and then once per effect. The world stops right after that effect, and the owner dies.
+//! Its commands in flight are lost, land, or land in part or later. Sometimes drives die too, and sometimes power fails. A
+//! new epoch takes over, and the checker verifies its reads. The new owner writes on, drives come back, and the checker runs
+//! again.
 //!
-//! `WEFT_SEEDS=0..100` runs each script with more seeds; `WEFT_ALL_POINTS=1` takes all effects of the longest scripts
-//! as well; `WEFT_TRACE=1` prints every effect.
+//! `WEFT_SEEDS=0..100` runs each script with more seeds. `WEFT_ALL_POINTS=1` crashes after every effect of the longest
+//! scripts too. `WEFT_TRACE=1` prints every effect.
 
 use std::time::Duration;
 
@@ -28,10 +28,10 @@ fn run_script(fabric: &Fabric, script: Script) -> Result<Owner, Stopped> {
     Ok(owner)
 }
 
-/// What happens around one crash.
+/// The faults that accompany one crash.
 #[derive(Debug)]
 struct Crash {
-    /// The owner does not die: it is stopped, and wakes up after its successor has begun to serve.
+    /// The owner does not die, but is paused. It resumes after its successor has begun to serve.
     sleeps: bool,
     in_flight: InFlight,
     /// Drives that die with the owner, at most m.
@@ -74,14 +74,14 @@ impl Crash {
     }
 }
 
-/// Takes over and judges, writes on, and does it once more with other drives missing.
+/// Takes the volume over, verifies it and writes to it. Then crashes the new owner too, and repeats these steps.
 ///
-/// Drives that were missing come back either to the successor or to the one after it, which has never heard of what
-/// they hold.
+/// The missing drives come back either under the successor, or under the owner after it, which knows nothing of their
+/// contents.
 fn judge(fabric: &Fabric, crash: &Crash, rng: &mut Rng, what: &str) {
     let owner = fabric.open();
     if crash.sleeps {
-        // One lease plus drift after the fence, as `node` waits before it serves.
+        // Wait one lease plus drift after the fence, as `incarnation` does before a successor serves.
         fabric
             .world
             .run_for(Duration::from_millis(1010))
@@ -129,7 +129,7 @@ fn write_on(fabric: &Fabric, owner: &Owner) {
     });
 }
 
-/// Most crash points of one script under one seed; `WEFT_ALL_POINTS=1` takes every one. Only compaction has a few more.
+/// Most crash points of one script with one seed, unless `WEFT_ALL_POINTS=1`. Only the compaction script has a few more.
 const POINTS_MAX: u64 = 100;
 
 fn points_max() -> u64 {
@@ -139,13 +139,13 @@ fn points_max() -> u64 {
     }
 }
 
-/// Every effect of `script`, each with one crash drawn by the seed.
+/// Runs `script` once for each of its effects, with a crash after that effect. The seed draws the kind of crash.
 fn sweep(name: &str, spec: &Spec, script: Script) {
     sweep_with_broken(name, spec, script, None);
 }
 
-/// The same for a script that breaks the drive `broken` itself: it stays away until the end, and the crash takes
-/// one drive less.
+/// Like `sweep`, for a script that itself breaks the drive `broken`. That drive counts among the missing drives, so the
+/// crash kills one drive fewer.
 fn sweep_with_broken(name: &str, spec: &Spec, script: Script, broken: Option<DriveId>) {
     let mut points = 0;
     for seed in seeds(0..1) {
@@ -164,7 +164,7 @@ fn sweep_with_broken(name: &str, spec: &Spec, script: Script, broken: Option<Dri
         let (first, last) = (fabric.mark.get() + 1, fabric.world.effects());
         fabric.verify(&owner, name);
         drop(owner);
-        // Long scripts take every so many effects, others with each seed.
+        // A long script crashes only at every `stride`th effect. The seed selects the first of them.
         let stride = (last - first) / points_max() + 1;
         for effect in (first + seed % stride..=last).step_by(stride as usize) {
             let fabric = Fabric::new(seed, spec.clone());
@@ -204,7 +204,7 @@ fn without_parity() -> Spec {
     Spec::new(3, 0, 4)
 }
 
-/// [`sweep`] on `spec`, and again with its k and no parity.
+/// Runs [`sweep`] on `spec`, and again with the same k and no parity.
 fn sweep_both(name: &str, spec: &Spec, script: Script) {
     sweep(name, spec, script);
     let mut spec = spec.clone();
@@ -263,7 +263,7 @@ fn overlapping_writes() {
     });
 }
 
-/// Later stripes are acknowledged while earlier ones have left nothing anywhere: recovery has to look past the hole.
+/// Later stripes are acknowledged while earlier stripes have reached no drive, so recovery has to scan past the hole.
 #[test]
 fn writes_that_overtake_each_other() {
     let mut spec = small();
@@ -287,7 +287,7 @@ fn writes_that_overtake_each_other() {
     });
 }
 
-/// The same with the hole where it hurts: across the end of the first window that recovery reads.
+/// As above, with the hole in the worst position: across the end of the first window that recovery reads.
 #[test]
 fn an_acknowledged_write_behind_a_hole_is_found() {
     let mut spec = small();
@@ -303,7 +303,7 @@ fn an_acknowledged_write_behind_a_hole_is_found() {
             .iter()
             .for_each(|drive| drive.set_slowness(factor))
     };
-    // 31 rows of all three columns, on their way for longer than this test lasts, but no stall yet.
+    // This write covers 31 rows of all three columns. It stays in flight until the crash, but does not count as stalled.
     all_slower(500);
     let host = owner.host.clone();
     drop(
@@ -320,7 +320,7 @@ fn an_acknowledged_write_behind_a_hole_is_found() {
     fabric.verify(&owner, "behind a hole");
 }
 
-/// A write that a stalled drive still holds may land at any time: until it has ended, its chunk is nobody else's.
+/// A write that a stalled drive still holds may land at any time, so its chunk must not be reused until the write has ended.
 #[test]
 fn a_band_is_not_freed_under_a_write_in_flight() {
     let fabric = Fabric::new(1, small());
@@ -385,7 +385,7 @@ fn seal_and_the_next_band() {
 
 #[test]
 fn checkpoints() {
-    // On slow drives writes are in flight for longer than metadata takes to commit a root.
+    // On slow drives, writes are in flight for longer than the metadata service takes to commit a root.
     let mut slow = small();
     slow.drive.latency_us = (5, 8000);
     for (name, spec) in [("checkpoints", small()), ("checkpoints, slow drives", slow)] {
@@ -438,18 +438,18 @@ fn failing_column(host: Host, health: Health) -> LocalBoxFuture<'static, ()> {
 #[test]
 fn compaction() {
     let mut spec = small();
-    // Four bands of data, and two of garbage when it begins.
+    // The volume has four bands of data, and two bands of garbage when compaction begins.
     spec.blocks = 2048;
     spec.settings.garbage_max = GarbageMax::always(0.2);
     sweep_both("compaction", &spec, |host| {
         Box::pin(async move {
             join_all((0..2048).step_by(64).map(|start| host.put(start, 64))).await;
-            // Half of every band dies.
+            // Half of every band becomes garbage.
             for start in (0..2048).step_by(64) {
                 host.put(start, 32).await;
             }
             host.mark();
-            // Until blocks were moved, and a band that they were moved out of is freed.
+            // Write on until compaction has moved blocks, and a band has been freed.
             let before = host.engine.stats();
             let done = || {
                 let now = host.engine.stats();
@@ -485,7 +485,7 @@ fn rebuild_step() {
 
 fn rebuilds(host: Host, dead: Option<DriveId>) -> LocalBoxFuture<'static, ()> {
     Box::pin(async move {
-        // Narrow stripes and wide ones, and a TRIM, until bands are sealed.
+        // Write narrow stripes, then wide stripes until three bands are sealed, and then a TRIM.
         for lba in 0..12 {
             host.put(lba, 1).await;
         }
@@ -519,7 +519,7 @@ fn rebuilds(host: Host, dead: Option<DriveId>) -> LocalBoxFuture<'static, ()> {
     })
 }
 
-/// A volume with writes in flight moves: quiesced, handed over, opened by the next owner.
+/// Moves a volume with writes in flight: the owner quiesces and hands over, and the next owner opens the volume.
 fn move_away(fabric: &Fabric) -> Result<Owner, Stopped> {
     let owner = fabric.try_open()?.expect("drives and metadata are well");
     let host = owner.host.clone();
@@ -549,8 +549,8 @@ fn move_away(fabric: &Fabric) -> Result<Owner, Stopped> {
     Ok(fabric.try_open()?.expect("what was handed over opens"))
 }
 
-/// A move, with a crash of both owners after every effect, from the first write that it waits for to the first root of
-/// the next owner.
+/// Crashes both owners of a move after every effect, from the first write that the move waits for to the first root of the
+/// next owner.
 #[test]
 fn planned_moves() {
     let mut points = 0;
@@ -584,7 +584,7 @@ fn planned_moves() {
     assert!(points > 0);
 }
 
-/// The owner dies with writes in flight, and then each of its successors during its takeover, after every effect.
+/// The owner dies with writes in flight, and then its successor dies during the takeover, once after each of its effects.
 #[test]
 fn takeovers_during_takeovers() {
     let mut points = 0;

@@ -1,7 +1,8 @@
 //! Stripes in flight: each is encoded, written to w+m drives, and then completed, or abandoned when a column fails.
 //!
 //! A stripe is complete when it is durable on every column. Only then do its blocks become visible and its writes get
-//! acknowledged. An abandoned stripe keeps its number open until each of its parts is in another, complete stripe.
+//! acknowledged. An abandoned stripe keeps its number open until each of its parts (blocks and zero records) has been
+//! written again in a complete stripe.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -34,15 +35,15 @@ use crate::metrics::SentBytes;
 use crate::seams::Timestamp;
 use crate::sync::{StallTimer, yield_now};
 
-/// From this many blocks on, a stripe's data shards are submitted before its parity is computed. Computing it then
-/// takes several microseconds, which is more than two extra event-loop iterations. Guessed.
+/// From this many blocks on, a stripe's data shards are submitted before its parity is computed. The parity then takes
+/// several microseconds to compute, which is more than two extra event-loop iterations. Guessed.
 const DATA_FIRST_BLOCKS: usize = 32;
 
 /// A stripe that has been submitted to its drives.
 pub(super) struct InFlightStripe {
     number: StripeNumber,
     band: Rc<BandState>,
-    /// The stream that takes its parts if it is abandoned.
+    /// Identifies the stream that takes the stripe's parts back if the stripe is abandoned.
     purpose: BandPurpose,
     reservation: Reservation,
     d: u32,
@@ -102,7 +103,7 @@ pub(super) fn send_stripe(
     Some(PooledFuture::new(await_stripe(Rc::clone(core), stripe, writes)))
 }
 
-/// Numbers a stripe of `w` data shards of `d` blocks, gives it its rows, and encodes its data shards.
+/// Numbers a stripe of `w` data shards of `d` blocks, reserves its rows, and encodes its data shards.
 #[inline]
 pub(super) fn form_stripe(
     core: &Core,
@@ -160,8 +161,8 @@ pub(super) fn form_stripe(
     (stripe, encoding)
 }
 
-/// Updates the metrics for one stripe, and returns the bytes that it adds to the log. Blocks count as uncompressed
-/// there, since the log budget also bounds the records in memory and in a replay.
+/// Updates the metrics for one stripe, and returns the bytes that it adds to the log. That figure counts blocks as
+/// uncompressed, because the log budget also bounds the number of records in memory and in a replay.
 fn count_stripe(core: &Core, band: &BandState, w: u8, d: u32, blocks: &[BlockWork]) -> u64 {
     let geometry = band.geometry;
     let counters = &core.counters;
@@ -208,16 +209,16 @@ fn send_shards(core: &Core, stripe: &InFlightStripe, shards: &[Shard], writes: &
     }
 }
 
-/// Submits the parity shards of a stripe, later than its data. A stopped engine may already have reported which chunks it
-/// wrote to, so it must not submit more. The stripe then fails when it is finished.
+/// Submits the parity shards of a stripe whose data shards were submitted earlier. A stopped engine may already have
+/// reported which chunks it wrote to, so it must not submit more writes. `finish_stripes` then fails the stripe.
 fn send_parity(core: &Core, stripe: &InFlightStripe, shards: &[Shard], writes: &mut ShardWrites) {
     if !core.is_stopped() {
         send_shards(core, stripe, shards, writes);
     }
 }
 
-/// Drives a stripe of which only the data shards have been submitted. This thread computes parity while the drives
-/// write the data, and applies the previous stripe's deferred map inserts while they write the parity.
+/// Drives a stripe of which only the data shards have been submitted. This thread computes parity while the drives write the
+/// data, and applies the previous stripe's deferred map inserts while the drives write the parity.
 async fn await_stripe_data_first(
     core: Rc<Core>,
     stripe: InFlightStripe,
@@ -244,15 +245,15 @@ async fn await_stripe(core: Rc<Core>, stripe: InFlightStripe, mut writes: ShardW
     finish_stripes(&core, [stripe], writes, &outcome);
 }
 
-/// How the writes of a stripe, or of a segment, have ended.
+/// The result of the writes of a stripe, or of a segment.
 pub(super) struct Outcome {
     is_complete: bool,
     started: Timestamp,
-    /// Of each write, if they were timed.
+    /// The latency of each write, if the writes were timed.
     latencies: Option<List<(DriveId, Duration)>>,
 }
 
-/// Completes or abandons `stripes`, which were written together. `writes` are those that are still outstanding.
+/// Completes or abandons `stripes`, which were written together. `writes` holds their shard writes that are still in flight.
 #[inline]
 pub(super) fn finish_stripes(
     core: &Rc<Core>,
@@ -275,14 +276,14 @@ pub(super) fn finish_stripes(
             outcome.latencies.as_ref().map_or(&[], |list| &list[..]),
         );
     } else {
-        // Each puts its parts at the front of the queue.
+        // In reverse order, because each stripe puts its parts at the front of the queue.
         stripes.rev().for_each(|stripe| abandon_stripe(core, stripe));
     }
     core.changed.notify();
     core.write.wake();
 }
 
-/// Waits until all `writes` are durable, or one has failed or stalled. `first` is their first stripe.
+/// Waits until all `writes` are durable, or a write has failed or stalled. `first` is the first stripe being written.
 #[inline]
 pub(super) async fn await_writes(
     core: &Rc<Core>,
@@ -315,7 +316,7 @@ pub(super) async fn await_writes(
                     }
                     Err(_) if planted(Bug::AcknowledgeDespiteError) => {}
                     Err(BlockError::CapacityExceeded) if band.is_zoned() => {
-                        // The drive has finished the zone early, or has filled these rows. It works well.
+                        // The drive has finished the zone early, or has filled these rows. The drive itself is healthy.
                         tracing::info!(volume = %core.volume, drive = %chunk.drive, band = %band.id, "a zone takes no more writes; the band is written without it");
                         zones::drop_column(band, column);
                         break false;
@@ -324,7 +325,7 @@ pub(super) async fn await_writes(
                         let drive = chunk.drive;
                         tracing::warn!(volume = %core.volume, %drive, stripe = %first.number, %error, "shard write failed; its stripe is written again without this drive");
                         health::handle_drive_error(core, drive, &error);
-                        // Whatever the error means for the drive, this column did not take the shard.
+                        // Whatever the error means for the drive, this column did not store the shard.
                         if core.health.takes_writes(drive) {
                             health::mark_suspect(core, drive);
                         }
@@ -428,8 +429,8 @@ fn complete_stripe(core: &Rc<Core>, stripe: InFlightStripe) {
         };
         make_visible(core, block, entry, &band);
     }
-    // Acknowledge only after all blocks are in the map: wake-ups and frees use locked instructions, and each of those
-    // waits for the stores before it.
+    // Acknowledge only after all blocks are in the map: wake-ups and frees use locked instructions, and each locked
+    // instruction waits for the stores before it.
     for block in blocks {
         if let Target::Host(op) = &block.target {
             op.part_done();
@@ -439,13 +440,13 @@ fn complete_stripe(core: &Rc<Core>, stripe: InFlightStripe) {
     close_stripe(core, number, &band);
 }
 
-/// Puts the stripe's parts back at the front of the queue. Its number stays open until all of them are written again.
+/// Puts the stripe's parts back at the front of the queue. The stripe's number stays open until all parts are written again.
 fn abandon_stripe(core: &Rc<Core>, stripe: InFlightStripe) {
     core.counters.abandoned.add(1);
     let is_root = |block: &BlockWork| matches!(block.target, Target::Root(_));
     let (roots, blocks): (Vec<_>, Vec<_>) = stripe.blocks.into_iter().partition(is_root);
     for root in roots {
-        // Nothing refers to a root before it is published, so the checkpoint writes another one.
+        // Nothing refers to a root before it is published, so the checkpoint simply writes another root.
         root.target.fail(BlockError::Unknown);
     }
     let parts = blocks.len() + stripe.zeroes.len();
