@@ -1,8 +1,8 @@
-//! Limits on what the peers of the NVMe/TCP target may use, so that none of them starves another.
+//! Limits on the resources that the peers of the NVMe/TCP target may use, so that no peer starves another.
 //!
-//! Each connection has a [`Ticket`]. It counts against its source address ([`unauthenticated`]) until it is a queue of a
-//! subsystem with namespaces and has passed any authentication, and from then on against its host NQN ([`hosts`]). Queues
-//! of subsystems that serve other agents give their tickets up.
+//! Each connection has a [`Ticket`]. The connection counts against its source address ([`unauthenticated`]) until it is a
+//! queue of a subsystem with namespaces and has passed any authentication. From then on it counts against its host NQN
+//! ([`hosts`]). Queues of subsystems that serve other agents drop their tickets, and have no limits.
 //!
 //! Connections and controllers beyond a limit are refused or replaced. Beyond its share of [`memory`] or of the thread's
 //! time ([`pace`]) a connection is not read for a while, which the peer sees as TCP back-pressure.
@@ -39,7 +39,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Minimum time between two log lines about refusals for the same limit.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The accounts of one registry's peers.
+/// The resource accounts of one registry's peers.
 #[derive(Default)]
 pub(crate) struct Admission {
     limits: Cell<Limits>,
@@ -51,17 +51,17 @@ pub(crate) struct Admission {
     logged_at: [Cell<Option<Instant>>; Exceeded::LABELS.len()],
 }
 
-/// The part of a connection that others use to wake it.
+/// The part of a connection's state through which other connections wake it.
 struct Waiter {
     waker: RefCell<Waker>,
-    /// An admin queue or an unauthenticated connection. It carries little, but keep-alives and handshakes have deadlines.
+    /// An admin or unauthenticated connection. It carries little, but Keep Alives and handshakes have deadlines.
     is_urgent: Cell<bool>,
     is_evicted: Cell<bool>,
     /// Work that [`Pace`] has granted to this connection alone.
     grant: Cell<u32>,
     awaits_grant: Cell<bool>,
     awaits_memory: Cell<bool>,
-    /// May exceed the limit of its [`Memory`].
+    /// Whether the connection may exceed the limit of its [`Memory`].
     has_overdraft: Cell<bool>,
 }
 
@@ -93,7 +93,7 @@ pub(crate) struct Ticket {
     memory: MemoryShare,
 }
 
-/// Whom a connection counts against.
+/// The account that a connection counts against.
 enum Account {
     Unauthenticated(Entry),
     Host(#[expect(dead_code, reason = "held for its destructor")] HostQueue),
@@ -102,7 +102,7 @@ enum Account {
 }
 
 impl Registry {
-    /// Sets the limits for NVMe/TCP peers. Call it before [`serve`](crate::serve).
+    /// Sets the limits for NVMe/TCP peers. Call this before [`serve`](crate::serve).
     pub fn set_limits(&self, limits: Limits) {
         self.admission.limits.set(limits);
         for label in Exceeded::LABELS {
@@ -116,8 +116,8 @@ impl Admission {
         self.limits.get()
     }
 
-    /// Returns the I/O queues that a new controller of a host may have. More than [`Limits::NARROW_IO_QUEUES`] are granted
-    /// only from the first quarter of its connections, so that a host with many volumes can still connect all of them.
+    /// Returns how many I/O queues a new controller of a host may have. More than [`Limits::NARROW_IO_QUEUES`] are granted
+    /// only from the first quarter of the host's connections, so that a host with many volumes can connect to them all.
     pub(crate) fn io_queues_for(&self, hostnqn: &Nqn) -> u16 {
         let limits = self.limits();
         let left = (limits.host_connections_max() / 4).saturating_sub(self.hosts.connections(hostnqn));
@@ -127,7 +127,7 @@ impl Admission {
         limits.host_io_queues.clamp(1, room)
     }
 
-    /// Makes room for a new connection, which takes a second at most. Returns `None` if its address has too many.
+    /// Makes room for a new connection, which takes a second at most. Returns `None` if `address` has too many connections.
     pub(crate) async fn admit(self: &Rc<Self>, address: IpAddr) -> Option<Ticket> {
         let (address, limits) = (address.to_canonical(), self.limits());
         let (total_max, address_max) = limits.unauthenticated_max();
@@ -198,19 +198,19 @@ impl Admission {
 }
 
 impl Ticket {
-    /// Whether the connection has to close now. Call it on every poll: it also sets the task that the ticket wakes.
+    /// Whether the connection has to close now. Call this on every poll: it also sets the task that the ticket wakes.
     pub(crate) fn is_evicted(&self, cx: &Context<'_>) -> bool {
         self.waiter.waker.borrow_mut().clone_from(cx.waker());
         self.waiter.is_evicted.get()
     }
 
-    /// When TLS, the Connect and authentication have to be complete.
+    /// Returns the time by which TLS, the Connect and authentication have to be complete.
     pub(crate) fn deadline(&self) -> Instant {
         self.deadline
     }
 
-    /// Takes the success of the Connect and of any authentication, in the same poll as [`Admission::check_host`]. Returns
-    /// `None` for a queue of another agent, which has no limits.
+    /// Records that the Connect and any authentication have succeeded. Call this in the same poll as
+    /// [`Admission::check_host`]. Returns `None` for a queue of another agent, which has no limits.
     pub(crate) fn connected(mut self, controller: &Rc<Controller>, qid: u16) -> Option<Self> {
         let Some(subsystem) = controller.subsystem() else {
             if let Account::Unauthenticated(entry) = &mut self.account {
@@ -231,7 +231,7 @@ impl Ticket {
         Some(self)
     }
 
-    /// Whether the connection has to stop taking PDUs. If so, it is woken when it may go on, unless it waits for its own
+    /// Whether the connection has to stop taking PDUs. If so, it is woken when it may continue, unless it waits for its own
     /// commands or replies.
     #[inline]
     pub(crate) fn must_wait(&mut self, usage: Usage) -> bool {
@@ -244,12 +244,12 @@ impl Ticket {
         self.pace.charge(&self.waiter, bytes);
     }
 
-    /// Takes the connection's usage at the end of a poll, and wakes a connection that can use what it has freed.
+    /// Records the connection's memory usage at the end of a poll, and wakes a connection that can use the freed memory.
     pub(crate) fn settle(&mut self, usage: Usage) {
         self.memory.settle(usage);
     }
 
-    /// Notes that the connection is over. A host may replace it at once, but the `bytes` of its writes in a device count
+    /// Records that the connection has ended. A host may replace it at once, but the `bytes` of its writes in flight count
     /// until the ticket is dropped.
     pub(crate) fn close(&mut self, bytes: usize) {
         self.memory.close(bytes);

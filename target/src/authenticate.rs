@@ -1,11 +1,13 @@
 //! In-band authentication of hosts (DH-HMAC-CHAP).
 //!
-//! A Connect that needs it is completed early, with AUTHREQ, and its task goes on to run the exchange. Only after a
-//! success does that task do what a Connect does, and it holds back the completion of the exchange's last command until
-//! then. So an unauthenticated peer has no controller, takes no controller or queue ID, and ends no association.
+//! A Connect that needs authentication is completed early, with AUTHREQ, and its task goes on to run the exchange. Only
+//! after a success does that task create the controller or the queue, and it holds back the completion of the exchange's
+//! last command until then. So an unauthenticated peer has no controller, takes no controller or queue ID, and ends no
+//! association.
 //!
-//! A connected queue may authenticate again at any time, while its commands go on. A failure of that is reported, and
-//! the queue stays as authenticated as it was: Linux takes new secrets one at a time, and tries each mixture.
+//! A connected queue may authenticate again at any time, while its commands continue. A failed re-authentication is
+//! reported, but the queue stays authenticated, because Linux takes new secrets one at a time, and tries each mixture of old
+//! and new.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -32,11 +34,11 @@ use crate::qpair::commands::{Commands, Wire};
 use crate::registry::Registry;
 use crate::request::Completion;
 
-/// Least time for an exchange of a host that has to use a group above ffdhe2048: the default of the specification. Others
-/// have [`Limits::handshake_timeout`](crate::Limits). Measured: an emulated Linux host takes 20 s for ffdhe6144.
+/// Least time for the exchange of a host that has to use a group above ffdhe2048: the default of the specification. Other
+/// hosts get [`Limits::handshake_timeout`](crate::Limits). Measured: an emulated Linux host takes 20 s for ffdhe6144.
 const LARGE_GROUP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Knows the secrets of hosts. See [`Registry::set_authenticator`].
+/// The source of the hosts' secrets. See [`Registry::set_authenticator`].
 pub trait Authenticator {
     /// Returns what a host has to prove to a subsystem now.
     fn requirement(&self, subnqn: &Nqn, hostnqn: &Nqn) -> Requirement;
@@ -47,22 +49,22 @@ pub trait Authenticator {
         false
     }
 
-    /// Logs and counts a refusal. A peer can cause these at any rate.
+    /// Logs and counts a refusal. A peer can cause refusals at any rate.
     fn denied(&self, subnqn: &Nqn, hostnqn: &Nqn, peer: SocketAddr, reason: Denied);
 }
 
 /// What a host has to prove.
 #[derive(Clone, Debug)]
 pub enum Requirement {
-    /// Nothing.
+    /// The host need not authenticate.
     None,
-    /// It has secrets that are not at hand. It is refused with a status that lets it retry.
+    /// The host has secrets, but they are not available now. It is refused with a status that lets it retry.
     Unavailable,
-    /// That it has one of these host secrets.
+    /// The host must prove that it has one of these host secrets.
     Chap {
         /// The valid secrets, newest first.
         keys: Vec<Keys>,
-        /// The weakest group that it may use.
+        /// The weakest Diffie-Hellman group that the host may use.
         group_min: Group,
     },
 }
@@ -70,19 +72,19 @@ pub enum Requirement {
 /// Why a host was not authenticated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
-    /// The subsystem does not list it.
+    /// The subsystem does not list the host.
     #[error("it is not an allowed host")]
     NotAllowed,
     /// See [`Requirement::Unavailable`].
     #[error("its secrets are not available on this node")]
     Unavailable,
-    /// It closed the connection or let the time pass, as a host without a secret does.
+    /// The host closed the connection or timed out, as a host without a secret does.
     #[error("it did not complete authentication")]
     Abandoned,
-    /// The controller has refused it.
+    /// The controller has refused the host.
     #[error("{0}")]
     Failed(Failure),
-    /// It has refused the controller.
+    /// The host has refused the controller.
     #[error("it rejected the controller: {0}")]
     Rejected(Failure),
 }
@@ -90,7 +92,7 @@ pub enum Denied {
 /// What an exchange asks of its queue pair.
 enum Output {
     Challenged(Connect),
-    /// Adds to the time for the connection's handshake.
+    /// Extends the deadline of the connection's handshake.
     Extend(Duration),
     Complete(Completion),
     Close,
@@ -141,7 +143,7 @@ impl Authentication {
         Self { mailbox, repeating }
     }
 
-    /// Returns the other side, for the task of a Connect.
+    /// Returns the exchange's side of the mailbox, for the task of a Connect or of a re-authentication.
     pub(crate) fn exchange(&self) -> Exchange {
         Exchange {
             mailbox: Rc::clone(&self.mailbox),
@@ -151,7 +153,7 @@ impl Authentication {
         }
     }
 
-    /// Takes an Authentication Send or Receive. `is_abandoned` says that the host has closed the connection.
+    /// Queues an Authentication Send or Receive. `is_abandoned` says that the host has closed the connection.
     pub(crate) fn handle(&self, request: IoRequest, is_abandoned: bool) {
         let sent: usize = request.data.iter().map(Bytes::len).sum();
         let command = AuthCommand::parse(&request.sqe).and_then(|command| match command {
@@ -172,7 +174,7 @@ impl Authentication {
         self.mailbox.changed.notify_waiters();
     }
 
-    /// Runs a re-authentication, and gives the queue pair what exchanges have for it. Returns whether there was any.
+    /// Polls any re-authentication, and applies the exchanges' outputs to the queue pair. Returns whether there were any.
     #[inline]
     pub(crate) fn poll<T>(
         &mut self,
@@ -237,7 +239,7 @@ enum Progress {
 /// The controller's side of one exchange.
 pub(crate) struct Exchange {
     mailbox: Rc<Mailbox>,
-    /// The completion of the latest command, until the next one is waited for.
+    /// The completion of the latest command. It is held back until the exchange waits for the next command.
     held: Option<Completion>,
     t_id: u16,
     progress: Progress,
@@ -247,7 +249,7 @@ impl Exchange {
     /// Returns whether a host has to authenticate.
     ///
     /// # Errors
-    /// The status for its Connect.
+    /// The status with which the host's Connect fails.
     pub(crate) fn is_required(
         &self,
         registry: &Registry,
@@ -281,7 +283,7 @@ impl Exchange {
     /// Runs the exchange, up to the completion of its last command.
     ///
     /// # Errors
-    /// The host is not authenticated. That has been reported.
+    /// The host is not authenticated. The refusal has been reported to the authenticator.
     pub(crate) async fn run(
         &mut self,
         registry: &Registry,
@@ -323,8 +325,8 @@ impl Exchange {
         self.mailbox.is_closed.get()
     }
 
-    /// Takes the completion that a Connect has earned. Returns it, or if the Connect was completed early, that of the
-    /// exchange's last command. A failure then ends the connection.
+    /// Takes the result of the Connect, and returns the completion to send. If the Connect was completed early, that is the
+    /// completion of the exchange's last command, and a failure ends the connection.
     pub(crate) fn conclude(self, connect: Completion) -> Completion {
         if self.progress == Progress::NotBegun {
             return connect;
@@ -349,7 +351,7 @@ impl Exchange {
         if is_required {
             let _ = self.run(&registry, &subnqn, &hostnqn).await;
         }
-        // Each call takes at least one command, also during a shutdown.
+        // Each call must consume at least one command, also during a shutdown.
         if self.held.is_none() && self.mailbox.commands.borrow().len() == first {
             let unused = self.mailbox.commands.borrow_mut().pop_front();
             self.held = unused.map(|(_, request)| request.complete(Status::INVALID_OPCODE.dnr()));
@@ -359,7 +361,7 @@ impl Exchange {
 
     async fn steps(&mut self, registry: &Registry, subnqn: &Nqn, hostnqn: &Nqn) -> Result<(), Denied> {
         const UNEXPECTED: Denied = Denied::Failed(Failure::INCORRECT_MESSAGE);
-        // Looked up at each step, so that a secret stops working as soon as it is withdrawn.
+        // The secrets are looked up at each step, so that a secret stops working as soon as it is withdrawn.
         let secrets = || match registry.requirement(subnqn, hostnqn) {
             Requirement::Chap { keys, group_min } if !keys.is_empty() => Ok((keys, group_min)),
             _ => Err(Denied::Unavailable),
@@ -397,7 +399,7 @@ impl Exchange {
         }
     }
 
-    /// Completes the previous command, and waits for the next.
+    /// Completes the previous command, and waits for the next command.
     async fn next(&mut self) -> (AuthCommand, IoRequest) {
         self.release();
         self.mailbox
@@ -405,12 +407,12 @@ impl Exchange {
             .await
     }
 
-    /// Waits for the host's next message. The first one names the transaction.
+    /// Waits for the host's next message. The first message sets the transaction ID.
     async fn receive(&mut self, is_first: bool) -> Result<Message, Denied> {
         match self.next().await {
             (AuthCommand::Send { .. }, request) => self.accept(&request, is_first),
             receive => {
-                // It fetches the failure.
+                // Keep the Authentication Receive, so that it fetches the failure message.
                 self.mailbox.commands.borrow_mut().push_front(receive);
                 Err(Denied::Failed(Failure::INCORRECT_MESSAGE))
             }
@@ -430,7 +432,7 @@ impl Exchange {
         }
     }
 
-    /// Waits until the host asks for a message.
+    /// Waits for the host's next Authentication Receive, and puts `message` into its completion.
     async fn send(&mut self, message: &Message) -> Result<(), Denied> {
         let (command, request) = self.next().await;
         let AuthCommand::Receive { al } = command else {

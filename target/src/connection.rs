@@ -1,11 +1,11 @@
 //! One connection: the [`Transport`], the clock and the tasks of a queue pair.
 //!
-//! A turn receives what the transport has, hands it to the queue pair, starts every command that came of it, collects
-//! what the devices have finished, and sends all answers together. It never waits in between: one
-//! future polls all of it, so a host that does not read its answers does not keep its commands from finishing.
+//! Each iteration receives from the transport, passes the bytes to the queue pair, starts the resulting commands, collects
+//! the commands that devices have finished, and sends all completions together. No step waits for another: one future polls
+//! them all, so a host that does not read its completions does not keep its commands from finishing.
 //!
-//! The futures of commands are never dropped before they are done: a connection that ends closes its socket at once and
-//! then stays until the last command that may change something has left the device, counted in [`crate::outstanding`].
+//! The future of a command that may change data is never dropped before it completes. A connection that ends closes its
+//! socket at once, and its task stays until the last such command has left the device, counted in [`crate::outstanding`].
 
 mod commands;
 pub(crate) mod moving;
@@ -41,41 +41,41 @@ use crate::request::Completion;
 use crate::running_set::RunningSet;
 use crate::silence::{Heard, ReadEmpty};
 
-/// Reads in one turn before answers are written.
+/// Most reads in one iteration, before completions are sent.
 const READS_PER_TURN: usize = 4;
 
-/// Answers that wait for the socket before nothing more is started: a host that does not take its answers gets no
-/// more of them made.
+/// With more unsent bytes than this, no further command is started. So a host that does not read its completions cannot make
+/// the target produce more of them.
 const TRANSMIT_BYTES_MAX: usize = 8 << 20;
 
-/// Answers that commands in execution will have, beyond which nothing more is started. Not the data of writes: these may
-/// wait for space or drives, and what is behind them, a read or the TRIM that makes space, must not.
+/// Limit on the data that commands in execution will return, beyond which no further command is started. The data of writes
+/// does not count: writes may wait for space or drives, and must not block a read, or the TRIM that makes space.
 const ANSWER_BYTES_MAX: usize = 8 << 20;
 
-/// Turns before others on the thread have theirs: a host that never stops asking does not have it to itself.
+/// Most iterations before the task yields, so that a host that never stops sending cannot monopolise the thread.
 const TURNS_MAX: usize = 8;
 
-/// What has happened to a connection is known from the last look at the event queue. After a pause this long, in which this
-/// process may have been stopped, the kernel is asked.
+/// The state of a connection is normally known from the last poll of the event queue. After a pause this long, in which the
+/// process may have been stopped, the kernel is asked instead.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// How far a deadline may move beyond the timer before that is replaced. It is less than the time between two Keep
+/// How far a deadline may move beyond the timer before the timer is replaced. This is less than the time between two Keep
 /// Alives, so an idle association does not wake its thread for a timeout that no longer applies.
 pub(crate) const TIMER_LAG_MAX: Duration = Duration::from_millis(100);
 
-/// How long a connection that this side ends waits for the host to read the reason and close.
+/// How long a connection that the target ends waits for the host to read the reason and close.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// What this connection waits for.
+/// A future that this connection polls.
 enum Task {
-    /// A command, and what it holds.
+    /// An I/O command, and the memory that it holds.
     Command(nvm::Running, Held),
-    /// Anything else.
+    /// A Connect, or an admin command that completes later.
     Other(LocalBoxFuture<'static, Done>),
 }
 
 impl Task {
-    /// Whether a host that is gone may not come back before it has ended.
+    /// Whether the task must run to its end after its host has gone. Only commands that change nothing may be dropped.
     fn outlives_host(&self) -> bool {
         !matches!(self, Self::Command(command, _) if command.changes_nothing())
     }
@@ -94,20 +94,20 @@ impl Future for Task {
     }
 }
 
-/// Memory of a command in execution, in bytes.
+/// The memory that a command in execution holds, in bytes.
 #[derive(Clone, Copy)]
 enum Held {
-    /// What its host has sent.
+    /// The data that the host has sent.
     Data(u32),
-    /// What it will answer, at most.
+    /// The most data that the command will return.
     Answer(u32),
 }
 
-/// What a task of this connection ended with.
+/// The result of a task of this connection.
 enum Done {
-    /// A command, and what it held.
+    /// A finished command, and the memory that it held.
     Command(Finished, Held),
-    /// A Connect.
+    /// The result of a Connect.
     Connect(Box<Result<Connected, Completion>>),
 }
 
@@ -117,34 +117,34 @@ struct Connection<X: Transport> {
     source: Source,
     registry: Rc<Registry>,
     qpair: QueueCommands<X::Wire>,
-    /// `None` once it is known to be a queue of another agent.
+    /// `None` once the connection is known to be a queue of another agent.
     ticket: Option<Ticket>,
     authentication: Authentication,
-    /// Once connected.
+    /// `None` until the queue is connected.
     queue: Option<Queue>,
     running: RunningSet<Task>,
-    /// Of the answers that the commands among them will have.
+    /// The most data that the commands in `running` will return.
     answer_bytes: usize,
-    /// Of the data that the commands among them hold.
+    /// The data that the commands in `running` have received from the host.
     data_bytes: usize,
-    /// Commands were left in the transport, since there is too much of either.
+    /// Whether received commands are left in the transport, usually because the connection has reached a limit.
     held_back: bool,
     tally: Tally,
     timer: Pin<Box<Sleep>>,
     shutdown: LocalBoxFuture<'static, ()>,
     shutting_down: bool,
     read_closed: bool,
-    /// The last turn left nothing in the socket, which wakes this task when there is more.
+    /// Whether the last iteration emptied the socket, so that the socket wakes this task when more arrives.
     is_drained: bool,
-    /// When something was read last.
+    /// The time of the last read.
     read_at: Instant,
-    /// What is read may have arrived this early, since another thread has held the connection. Until it is read empty.
+    /// After a slow job on another thread, unread bytes may have arrived this early. Cleared once the stream is drained.
     delayed_since: Option<Instant>,
-    /// The host has closed the connection: what is still in it has been given up.
+    /// Whether the host has closed the connection, and so has abandoned the commands that are still in it.
     is_deserted: bool,
-    /// When a connection that is closing is given up.
+    /// The deadline by which a closing connection is dropped.
     closing: Option<Instant>,
-    /// Where the first command has sent the connection.
+    /// Set if the first command has redirected the connection to another thread.
     moving: Option<Redirect>,
 }
 
@@ -152,7 +152,7 @@ struct Queue {
     controller: Rc<Controller>,
     qid: u16,
     read_empty: ReadEmpty,
-    /// What the last read was worth.
+    /// Whether the commands of the last read may be executed.
     heard: Heard,
 }
 
@@ -180,7 +180,7 @@ pub(crate) async fn run<X: Transport>(
         held_back: false,
         tally: Tally::default(),
         timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
-        // An error says that the registry is gone, which is the same.
+        // An error means that the registry was dropped, which counts as a shutdown.
         shutdown: Box::pin(async move { drop(shutdown.wait_for(|&shutdown| shutdown).await) }),
         shutting_down: false,
         read_closed: false,
@@ -192,7 +192,7 @@ pub(crate) async fn run<X: Transport>(
         moving: None,
     };
     if connection.transport.unparsed_bytes() > 0 {
-        // The connection comes from another thread, and the host may have given up while it was on its way.
+        // The connection comes from another thread, and the host may have closed it during the move.
         connection.held_back = true;
         connection.is_deserted =
             poll_fn(|cx| Poll::Ready(connection.transport.is_closed_by_peer(cx, true))).await;
@@ -218,7 +218,7 @@ impl<X: Transport> Connection<X> {
         polled
     }
 
-    /// Gives the connection's ticket, if it has one, the data that the connection holds.
+    /// Calls `call` with the connection's ticket and memory usage, if the connection has a ticket.
     #[inline]
     fn with_ticket<T>(&mut self, call: impl FnOnce(&mut Ticket, Usage) -> T) -> Option<T> {
         let unsent = self.unsent_bytes();
@@ -236,7 +236,7 @@ impl<X: Transport> Connection<X> {
         self.qpair.wire.queued_bytes() + self.transport.unsent_bytes()
     }
 
-    /// Ready when the connection is over and everything that could be written has been.
+    /// Ready when the connection has ended, and all bytes that could be sent have been sent.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.ticket.as_ref().is_some_and(|ticket| ticket.is_evicted(cx)) {
             // Closes the socket without lingering.
@@ -257,11 +257,11 @@ impl<X: Transport> Connection<X> {
             progress |= self.transport.poll_send(cx, &mut self.qpair.wire)?;
             let idle = self.qpair.wire.queued_bytes() == 0 && self.transport.is_flushed();
             if self.qpair.is_closing() {
-                // A host that takes no bytes may not keep the end of its connection, and its next Connect, waiting.
+                // A host that does not read must not delay the end of its connection, and with it its next Connect.
                 let now = Instant::now();
                 if self.closing.is_none() {
                     self.closing = Some(now + LINGER);
-                    // Once more around, so that the timer knows.
+                    // Iterate once more, so that the timer is armed with this deadline.
                     progress = true;
                 }
                 if idle || self.closing.is_some_and(|deadline| now >= deadline) {
@@ -274,11 +274,11 @@ impl<X: Transport> Connection<X> {
             if self.read_closed {
                 return Poll::Ready(Ok(()));
             }
-            // Whatever an I/O queue still waits for, once it has been read empty, wakes it: another turn would
-            // find nothing.
+            // Once an I/O queue's socket is drained, every event that the queue waits for wakes the task. Another iteration
+            // would find nothing to do.
             if !progress || (is_io_queue && self.is_drained && !self.qpair.is_closing()) {
                 if self.looks_itself() {
-                    // After the next look at the event queue.
+                    // Has this task polled again after the next poll of the event queue.
                     let _ = pin!(yield_now()).poll(cx);
                 }
                 return Poll::Pending;
@@ -288,7 +288,7 @@ impl<X: Transport> Connection<X> {
         Poll::Pending
     }
 
-    /// Whether this is an admin queue whose I/O queues have not ended: they would end with it, unanswered.
+    /// Whether this is an admin queue that still has I/O queues. Closing it would end them before their commands complete.
     fn has_io_queues(&self) -> bool {
         matches!(&self.queue, Some(Queue { controller, qid: 0, .. }) if controller.has_io_queues())
     }
@@ -313,7 +313,7 @@ impl<X: Transport> Connection<X> {
             }) => controller.keep_alive_deadline(),
             _ => None,
         };
-        // What ends a connection does not matter any more to one that ends.
+        // A closing connection has only its closing deadline.
         let deadline = match self.closing {
             Some(_) => self.closing,
             None => [self.qpair.poll_timeout(), keep_alive]
@@ -322,12 +322,12 @@ impl<X: Transport> Connection<X> {
                 .min(),
         };
         let Some(deadline) = deadline else { return false };
-        // A deadline that moves away, as the keep-alive's does with every PDU, is followed only in large steps.
+        // A deadline that moves later, as the keep-alive deadline does with every PDU, is followed only in large steps.
         let armed = self.timer.deadline().into_std();
         if deadline < armed {
             self.timer.as_mut().reset(deadline.into());
         } else if deadline - armed > TIMER_LAG_MAX && !self.timer.is_elapsed() {
-            // After `reset` to a later time, tokio would still wake the thread at the former one.
+            // After `reset` to a later time, tokio would still wake the thread at the earlier time.
             self.timer.set(tokio::time::sleep_until(deadline.into()));
         }
         if self.timer.as_mut().poll(cx).is_pending() {
@@ -348,7 +348,7 @@ impl<X: Transport> Connection<X> {
         if let Some(Queue { controller, .. }) = &self.queue
             && keep_alive.is_some_and(|deadline| deadline <= now)
         {
-            // Whatever lies in the socket: see `silence`.
+            // The association ends even if the socket has unread commands: see `silence`.
             controller.handle_timeout(now);
             self.qpair.handle_close();
         }
@@ -381,7 +381,7 @@ impl<X: Transport> Connection<X> {
                         .take_if(|_| self.transport.is_drained(cx, &mut self.qpair));
                     if let Some(queue) = &mut self.queue {
                         let read_empty = queue.controller.read_empty();
-                        // Something may have come since the last look at the event queue.
+                        // Ask the kernel, because bytes may have arrived since the last poll of the event queue.
                         if queue.read_empty != read_empty && self.transport.is_drained(cx, &mut self.qpair) {
                             queue.read_empty = read_empty;
                         }
@@ -407,7 +407,8 @@ impl<X: Transport> Connection<X> {
                 self.qpair.handle_close();
                 break;
             }
-            // What comes together is answered together, and looks would take it apart.
+            // Only a single command counts towards busy-polling this socket. Commands that arrive together should complete
+            // together, and busy-polling would split the batch.
             if self.take_requests(now) == 1 && self.transport.unparsed_bytes() == 0 {
                 self.source.note_activity();
             } else {
@@ -417,8 +418,8 @@ impl<X: Transport> Connection<X> {
         Ok(progress)
     }
 
-    /// Whether this connection looks at its socket without being told that there is something: nothing else is done on this
-    /// thread, and nothing else is to be done for this host.
+    /// Whether this connection busy-polls its socket instead of waiting for readiness. It does so if it is the thread's only
+    /// source of work, and has no command in execution and nothing to send.
     fn looks_itself(&mut self) -> bool {
         self.source.is_alone()
             && !self.transport.may_move()
@@ -426,15 +427,15 @@ impl<X: Transport> Connection<X> {
             && self.qpair.wire.queued_bytes() == 0
     }
 
-    /// Whether there are as many answers as there may be, ready or not, or the peer has used up its share.
+    /// Whether the unsent or the expected data for the host has reached its limit, or the peer has used up its share.
     fn is_full(&mut self) -> bool {
         self.unsent_bytes() > TRANSMIT_BYTES_MAX
             || self.answer_bytes > ANSWER_BYTES_MAX
             || self.with_ticket(Ticket::must_wait) == Some(true)
     }
 
-    /// Goes on with commands that were received earlier, and have waited for room or for their data. Their host may have
-    /// given them up meanwhile.
+    /// Continues with commands that were received earlier, and have waited for room or for their data. They are checked for
+    /// staleness again, because their host may have abandoned them meanwhile.
     fn take_held_back(&mut self, cx: &mut Context<'_>) {
         let now = Instant::now();
         let is_closed = self.is_closed_by_host(now, cx);
@@ -449,7 +450,7 @@ impl<X: Transport> Connection<X> {
         self.take_requests(now);
     }
 
-    /// Takes note of a read, and of what it is worth.
+    /// Records a read as traffic from the host, and returns whether its commands may be executed.
     fn hear(&mut self, now: Instant, cx: &mut Context<'_>) -> Heard {
         let is_closed = self.is_closed_by_host(now, cx);
         let Some(queue) = &mut self.queue else {
@@ -463,7 +464,7 @@ impl<X: Transport> Connection<X> {
         queue.heard
     }
 
-    /// A host that has closed the connection behind its commands has given them up, and may be repeating them.
+    /// Whether the host has closed the connection. It has then abandoned its commands, and may be retrying them elsewhere.
     fn is_closed_by_host(&mut self, now: Instant, cx: &mut Context<'_>) -> bool {
         let may_have_paused = now.saturating_duration_since(self.read_at) > PAUSE;
         self.is_deserted = self.is_deserted || self.transport.is_closed_by_peer(cx, may_have_paused);
@@ -471,7 +472,7 @@ impl<X: Transport> Connection<X> {
         self.is_deserted
     }
 
-    /// Hands all that was received to the queue pair and starts what comes of it: so many commands.
+    /// Passes the received PDUs to the queue pair, starts the resulting commands, and returns their number.
     fn take_requests(&mut self, now: Instant) -> usize {
         let _batch = Batch::begin(now);
         let started = self.start_all(now);
@@ -482,7 +483,7 @@ impl<X: Transport> Connection<X> {
     fn start_all(&mut self, now: Instant) -> usize {
         let mut started = 0;
         loop {
-            // Capsules are short, and what they ask for is not: one read may hold thousands of them.
+            // Check before each command: one read may hold thousands of short capsules, each of which asks for much data.
             self.held_back = self.is_full();
             if self.held_back {
                 return started;
@@ -520,7 +521,7 @@ impl<X: Transport> Connection<X> {
         if let Some(ticket) = &mut ticket {
             ticket.close(data_bytes);
         }
-        // The longest are reads that wait for drives to come back. Their host would wait for them with everything else.
+        // Drop the reads. Some may wait for drives to come back, and the host's next Connect would wait for them.
         for _ in 0..running.drop_unless(Task::outlives_host) {
             metrics::command_dropped();
         }
@@ -533,7 +534,7 @@ impl<X: Transport> Connection<X> {
                 if let Some(outstanding) = &outstanding {
                     outstanding.finish_one();
                 }
-                // A controller that was made for a host that did not wait for it.
+                // The host has not waited for its Connect, so remove the queue or controller that the Connect has created.
                 if let Done::Connect(result) = done {
                     metrics::command_dropped();
                     if let Ok(connected) = *result {

@@ -1,11 +1,11 @@
 //! A controller: one host's association with a subsystem, or with the discovery subsystem.
 //!
-//! It holds what the properties, features and events say; it executes admin commands and opens namespaces. Queue
-//! pairs come and go beneath it, of whichever [`Transport`]. Time is an argument.
+//! A controller holds the state of its properties, features and events, executes admin commands, and opens namespaces. Its
+//! queue pairs come and go, on any [`Transport`]. Methods take the current time as an argument.
 //!
-//! Lifetime: made by a Connect on an admin queue, gone when that connection ends or the host is silent past its
-//! keep-alive timeout, and every connection of it ends then. A controller in a guest lives as long as the guest's
-//! monitor is connected.
+//! Lifetime: a Connect on an admin queue creates a controller. The controller ends when that connection ends, or when the
+//! host is silent past its keep-alive timeout, and all its connections close then. A controller in a guest lives as long as
+//! the guest's virtual machine monitor is connected.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -44,45 +44,45 @@ mod identify;
 mod image;
 mod log_page;
 
-/// Vendor and device. The numbers are given out by the PCI-SIG and Weft has none: these are not taken, and drivers
-/// find an NVMe controller by its class.
+/// The PCI vendor ID. The PCI-SIG assigns these IDs, and Weft has none. This value is unassigned, and drivers find an NVMe
+/// controller by its class.
 pub(crate) const PCI_VENDOR: u16 = 0x5746;
 
 /// NVM Express 2.0.
 pub(crate) const VERSION: u32 = 0x0002_0000;
 
-/// Bound of a change of CSTS.RDY, in units of 500 ms. It changes at once; hosts want a number that is not 0.
+/// Timeout for a change of CSTS.RDY, in units of 500 ms. The bit changes at once, but hosts need a value other than 0.
 const READY_TIMEOUT_500MS: u8 = 15;
 
 /// Granularity of the keep-alive timer (KAS), in units of 100 ms.
 const KEEP_ALIVE_GRANULARITY_100MS: u16 = 1;
 
-/// How a controller is reached: what it can say of itself and what a command may be depends on it.
+/// How a host reaches a controller. The controller's Identify data and the valid commands depend on the transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Transport {
-    /// By capsules: properties instead of registers, Connect instead of queues in memory.
+    /// NVMe over Fabrics: properties instead of registers, and Connect instead of queues in memory.
     Fabrics(TransportType),
-    /// By queues in the host's memory, as a PCI Express function.
+    /// A PCI Express function, with queues in the host's memory.
     Memory {
-        /// Doorbells may be in the host's memory too.
+        /// Whether the doorbells may be in the host's memory too (Doorbell Buffer Config).
         doorbell_buffer: bool,
     },
 }
 
-/// A request as connections make them: with what it was admitted to, if it names a namespace that is there.
+/// A request from a connection. It carries its admission to a namespace, or `None` if it names no existing namespace.
 pub(crate) type IoRequest = Request<Option<Admitted>>;
 
-/// What became of an admin command.
+/// How an admin command completes.
 pub(crate) enum AdminAnswer {
-    /// It is complete.
+    /// The command is complete.
     Now(Completion),
-    /// It will be.
+    /// The future returns the command's completion.
     Later(LocalBoxFuture<'static, Completion>),
-    /// It waits for an event; its completion comes from [`Controller::poll_event`].
+    /// The command waits for an event. Its completion comes from [`Controller::poll_event`].
     Parked,
 }
 
-/// See the module.
+/// One host's association with a subsystem. See the module.
 pub(crate) struct Controller {
     registry: Rc<Registry>,
     transport: Transport,
@@ -95,9 +95,9 @@ pub(crate) struct Controller {
     features: RefCell<feature::Features>,
     events: RefCell<event::Events>,
     namespaces: RefCell<BTreeMap<u32, Rc<OpenNamespace>>>,
-    /// Connections by QID, to wake them when there is something to do. One that is not here is to close.
+    /// The waker of each connection, by QID. A connection whose QID is missing here has to close.
     queues: RefCell<BTreeMap<u16, Option<Waker>>>,
-    /// What the host's dropped connections have in devices; `None` for a discovery controller.
+    /// The commands that the host's dropped connections still have in devices. `None` for a discovery controller.
     outstanding: Option<Rc<Outstanding>>,
     closed: Cell<Option<&'static str>>,
     is_draining: Cell<bool>,
@@ -105,7 +105,7 @@ pub(crate) struct Controller {
 }
 
 impl Controller {
-    /// A controller for an admin queue that has just connected, or for a PCI Express function.
+    /// Creates a controller for an admin queue that has just connected, or for a PCI Express function.
     pub(crate) fn new(
         registry: Rc<Registry>,
         transport: Transport,
@@ -165,21 +165,21 @@ impl Controller {
         self.csts.get()
     }
 
-    /// Says that it cannot go on until it is reset (CFS).
+    /// Sets Controller Fatal Status (CFS): the controller cannot continue until it is reset.
     pub(crate) fn set_fatal(&self) {
         let csts = self.csts.get().0 | ControllerStatus::FATAL;
         self.csts.set(ControllerStatus(csts));
     }
 
-    /// I/O queues the host may connect.
+    /// Returns the number of I/O queues that the host may connect.
     pub(crate) fn io_queues(&self) -> u16 {
         let granted = self.features.borrow().io_queues;
         granted.unwrap_or_else(|| self.io_queues_max())
     }
 
-    // Life and death.
+    // Lifetime of the association and its queues.
 
-    /// Ends the association: every connection of it closes.
+    /// Ends the association, and has all its connections close.
     pub(crate) fn close(&self, reason: &'static str) {
         if self.closed.get().is_none() {
             let Association {
@@ -192,7 +192,7 @@ impl Controller {
             }
             self.closed.set(Some(reason));
             self.registry.remove_controller(&self.association);
-            // Devices are closed now and not when the last connection has drained.
+            // Close the devices now, not only when the last connection has drained.
             for open in self.namespaces.take().into_values() {
                 open.close();
             }
@@ -200,7 +200,7 @@ impl Controller {
         }
     }
 
-    /// Ends the association as a shutdown does: each queue takes no more commands, completes those that it has, and closes.
+    /// Ends the association as a shutdown does: each queue stops accepting commands, completes those in flight, and closes.
     pub(crate) fn drain(&self, reason: &'static str) {
         if !self.is_draining.replace(true) {
             let Association {
@@ -224,13 +224,13 @@ impl Controller {
         !self.queues.borrow().contains_key(&qid)
     }
 
-    /// What the host's dropped connections have in devices.
+    /// Returns the count of commands that the host's dropped connections still have in devices.
     pub(crate) fn outstanding(&self) -> Option<&Rc<Outstanding>> {
         self.outstanding.as_ref()
     }
 
-    /// Ends queues from this side, from `first` on. Each counts as outstanding until its connection has said what it
-    /// has in a device ([`Self::leave`]): its task has not run yet, and a Connect may come first.
+    /// Ends the queues from QID `first` on. Each counts as outstanding until its connection has reported its commands in
+    /// devices ([`Self::leave`]), because the host's next Connect may arrive before the connection's task runs.
     fn end_queues(&self, first: u16) {
         let ended = self.queues.borrow_mut().split_off(&first);
         if let Some(outstanding) = &self.outstanding {
@@ -241,7 +241,7 @@ impl Controller {
         }
     }
 
-    /// Ends one I/O queue from this side (Disconnect).
+    /// Ends one I/O queue from the target's side (Disconnect).
     pub(crate) fn end_queue(&self, qid: u16) {
         let ended = self.queues.borrow_mut().remove(&qid);
         if ended.is_some()
@@ -254,7 +254,7 @@ impl Controller {
         }
     }
 
-    /// Adds an I/O queue; `false` if it is connected already.
+    /// Adds an I/O queue. Returns `false` if the queue is already connected.
     pub(crate) fn add_queue(&self, qid: u16) -> bool {
         let mut queues = self.queues.borrow_mut();
         if queues.contains_key(&qid) {
@@ -264,14 +264,14 @@ impl Controller {
         true
     }
 
-    /// A queue's connection has ended, with `running` commands in a device. Without its admin queue a controller is
-    /// nothing.
+    /// Records that a queue's connection has ended, with `running` commands still in a device. The end of the admin queue
+    /// ends the controller.
     pub(crate) fn leave(&self, qid: u16, running: usize) {
         if let Some(outstanding) = &self.outstanding {
             outstanding.add(running);
         }
         if self.queues.borrow_mut().remove(&qid).is_none() {
-            // It was ended from this side, and has been counted since.
+            // The target has ended this queue, and has counted it as outstanding since then.
             if let Some(outstanding) = &self.outstanding {
                 outstanding.finish_one();
             }
@@ -286,7 +286,7 @@ impl Controller {
         self.queues.borrow().range(1..).next().is_some()
     }
 
-    /// Sets whom to wake for a queue.
+    /// Sets the waker of a queue's connection.
     pub(crate) fn set_waker(&self, qid: u16, waker: &Waker) {
         if let Some(slot) = self.queues.borrow_mut().get_mut(&qid)
             && !slot.as_ref().is_some_and(|known| known.will_wake(waker))
@@ -301,11 +301,11 @@ impl Controller {
         }
     }
 
-    /// The host is heard, on a queue that has been read empty as `read_empty` says, with traffic that has `arrived` no
-    /// earlier than that. Silence past its keep-alive timeout ends the association, whatever came then.
+    /// Records traffic from the host, which arrived no earlier than `arrived`, on a queue that was last drained at
+    /// `read_empty`. If the host was silent past its keep-alive timeout, the association ends regardless of this traffic.
     pub(crate) fn handle_traffic(&self, arrived: Instant, now: Instant, read_empty: ReadEmpty) -> Heard {
         if self.silence.duration(now) > TIMER_LAG_MAX {
-            // The admin queue has the keep-alive timer, and moves it.
+            // The admin queue's task owns the keep-alive timer, and has to move it.
             self.wake_admin();
         }
         let heard = self.silence.hear_delayed(arrived, now, read_empty);
@@ -315,22 +315,22 @@ impl Controller {
         heard
     }
 
-    /// What may be done `now` with what was received before.
+    /// Returns whether commands that were received earlier may still be executed `now`.
     pub(crate) fn judge(&self, now: Instant, read_empty: ReadEmpty) -> Heard {
         self.silence.judge(now, read_empty)
     }
 
-    /// How a queue stands of which there is nothing left to be read.
+    /// Returns the mark for a queue whose socket has just been drained.
     pub(crate) fn read_empty(&self) -> ReadEmpty {
         self.silence.read_empty()
     }
 
-    /// When the host has been silent for too long.
+    /// Returns when the keep-alive timeout expires, unless traffic arrives first.
     pub(crate) fn keep_alive_deadline(&self) -> Option<Instant> {
         self.silence.deadline()
     }
 
-    /// Takes the time.
+    /// Ends the association if its keep-alive timeout has expired at `now`.
     pub(crate) fn handle_timeout(&self, now: Instant) {
         if self.closed.get().is_none() && self.keep_alive_deadline().is_some_and(|deadline| now >= deadline) {
             metrics::keep_alive_expired();
@@ -340,7 +340,7 @@ impl Controller {
 
     // Namespaces.
 
-    /// A namespace, opened at its first use.
+    /// Returns a namespace, and opens it at its first use.
     pub(crate) fn namespace(&self, nsid: u32) -> Option<Rc<OpenNamespace>> {
         if let Some(open) = self.namespaces.borrow().get(&nsid) {
             return Some(Rc::clone(open));
@@ -349,7 +349,7 @@ impl Controller {
             return None;
         }
         let namespace = self.subsystem.as_ref()?.namespaces.borrow().get(&nsid).cloned()?;
-        // Not under a borrow: a factory may look at the registry.
+        // No borrow is held here, because a device factory may access the registry.
         let open = Rc::new(OpenNamespace::open(namespace, &self.association));
         self.namespaces.borrow_mut().insert(nsid, Rc::clone(&open));
         Some(open)
@@ -362,14 +362,14 @@ impl Controller {
         }
     }
 
-    /// Admits an I/O command in the instant it arrives.
+    /// Admits an I/O command to its namespace. Call this as soon as the command arrives.
     pub(crate) fn admit(&self, sqe: &Sqe) -> Option<Admitted> {
         self.namespace(sqe.nsid.get()).map(|open| open.admit())
     }
 
     // Events.
 
-    /// Something that a host may want to be told.
+    /// Raises an asynchronous event, which is reported if the host wants it.
     pub(crate) fn raise(&self, event: AsyncEvent) {
         if self.events.borrow_mut().raise(event) {
             self.wake_admin();
@@ -389,7 +389,7 @@ impl Controller {
         self.raise(AsyncEvent::RESERVATION_LOG);
     }
 
-    /// The completion of an Asynchronous Event Request.
+    /// Returns the completion of an Asynchronous Event Request, if one is ready.
     pub(crate) fn poll_event(&self) -> Option<Completion> {
         let mut events = self.events.borrow_mut();
         let (cid, status, result) = match events.poll_ended() {
@@ -422,7 +422,7 @@ impl Controller {
             Err(status) => return AdminAnswer::Now(request.complete(status)),
         };
         let answer = match command {
-            // Before the page is read, which may clear it.
+            // Check the length first, because reading the page may clear it.
             AdminCommand::GetLogPage(page)
                 if page.bytes > request.answer_bytes_max.into()
                     && page.bytes <= TRANSFER_BYTES_MAX.into() =>
@@ -440,7 +440,7 @@ impl Controller {
             }
             AdminCommand::GetLogPage(page) => self.log_page(&page),
             AdminCommand::Identify { cns, csi, nsid, .. } => self.identify(cns, csi, nsid),
-            // Best effort, and there is none: a command is in a device or complete. Bit 0 says "not aborted".
+            // Abort is best effort, and never aborts here: a command is in a device or complete. Bit 0 says "not aborted".
             AdminCommand::Abort { .. } => {
                 return AdminAnswer::Now(request.complete(Status::SUCCESS).with_result(1));
             }
@@ -490,7 +490,7 @@ impl Controller {
             }
             FabricsCommand::PropertySet { .. } => Err(Status::INVALID_FIELD.dnr()),
             FabricsCommand::Connect(_) => Err(Status::COMMAND_SEQUENCE_ERROR.dnr()),
-            // Of an I/O queue only.
+            // Disconnect is valid only on an I/O queue.
             FabricsCommand::Disconnect => Err(Status::INVALID_QUEUE_TYPE.dnr()),
         });
         match answer {
@@ -517,11 +517,11 @@ impl Controller {
         }
     }
 
-    /// Takes a new Controller Configuration (CC).
+    /// Applies a new Controller Configuration (CC).
     pub(crate) fn configure(&self, cc: Configuration) {
         let before = self.cc.replace(cc);
         if cc.enabled() && !before.enabled() {
-            // The NVM command set and 4 KiB pages are all there is.
+            // Only the NVM command set and 4 KiB pages are supported.
             let supported = matches!(cc.command_set(), 0 | 0b110) && cc.page_shift() == 0;
             self.csts.set(ControllerStatus(if supported {
                 ControllerStatus::READY
@@ -532,7 +532,7 @@ impl Controller {
         if !cc.enabled() && before.enabled() {
             self.reset();
         }
-        // Also where a host left the notification in CC when it enabled the controller again.
+        // This also applies if a host has left the shutdown notification in CC when it enabled the controller again.
         if cc.shutdown() == ShutdownNotification::Requested && !self.csts.get().shutdown_complete() {
             self.end_queues(1);
             self.csts.set(ControllerStatus(
@@ -541,20 +541,20 @@ impl Controller {
         }
     }
 
-    /// Controller reset: the association stays, its I/O queues and what was set do not.
+    /// Performs a controller reset. The association stays, but its I/O queues end and its features return to their defaults.
     fn reset(&self) {
         self.end_queues(1);
         self.csts.set(ControllerStatus::default());
         self.features.take();
         match self.transport {
-            // The connection of the admin queue stays, and counts what was sent on it.
+            // The admin queue's connection stays, so its pending Asynchronous Event Requests have to be completed.
             Transport::Fabrics(_) => self.events.borrow_mut().reset(),
             Transport::Memory { .. } => _ = self.events.take(),
         }
     }
 }
 
-/// Completes a command with data for the host, which has to fit its SGL.
+/// Completes a command with data for the host. The data has to fit the command's SGL.
 fn with_data(request: &IoRequest, answer: Result<Vec<u8>, Status>) -> Completion {
     match answer {
         Ok(data) if data.is_empty() => request.complete(Status::SUCCESS),

@@ -1,4 +1,4 @@
-//! Namespaces as a subsystem presents them, and as one association has them open.
+//! Namespaces: their configuration in a subsystem, and their open state in one association.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -19,55 +19,57 @@ use crate::reservation::namespace::{Admission, HostNamespace};
 /// A host's association with a subsystem: one controller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Association {
-    /// The host's name.
+    /// The host's NQN.
     pub hostnqn: Nqn,
-    /// The host's identifier, which reservations know it by.
+    /// The Host Identifier, by which reservations identify the host.
     pub hostid: HostId,
-    /// The controller.
+    /// The controller ID.
     pub cntlid: u16,
-    /// The subsystem.
+    /// The subsystem's NQN.
     pub subsystem: Nqn,
-    /// Keep Alive Timeout that was accepted; `None` if the host asked for none.
+    /// The Keep Alive Timeout that the controller has accepted. `None` if the host asked for no timeout.
     pub kato: Option<Duration>,
 }
 
-/// Makes the device of one association, which is told of each command when it arrived.
+/// Creates the device of one association. Through the `Arrival`, the device learns when each command arrived.
 pub type DeviceFactory = Rc<dyn Fn(&Association, &Arrival) -> Device>;
 
-/// Where a namespace's blocks are.
+/// The device that holds a namespace's blocks.
 #[derive(Clone)]
 pub enum Source {
-    /// A device under reservations, shared by all hosts: a drive.
+    /// A drive: one device under reservations, which all hosts share.
     Reserved(ReservedNamespace),
-    /// A device made once per association, without reservations of ours: a volume, which a non-owner forwards with
-    /// that host's identity. Ownership that moves is the device's own affair; it stays open.
+    /// A volume: a device that is created for each association, so that a node other than the owner can forward commands
+    /// with that host's identity. The target applies no reservations to it. The device stays open when the volume's owner
+    /// changes.
     PerAssociation(DeviceFactory),
 }
 
 /// What the device of a [`Source::PerAssociation`] offers besides reads and writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Profile {
-    /// Nothing.
+    /// No further features.
     #[default]
     Plain,
-    /// It is thinly provisioned and answers [`Extended::Usage`]. A write within an aligned 4 KiB is atomic.
+    /// The device is thinly provisioned and supports [`Extended::Usage`]. A write within an aligned 4 KiB is atomic.
     Volume,
-    /// Also every other [`Extended`] command: reservations, which always persist, Compare and Write, and Copy.
+    /// Like `Volume`, with every other [`Extended`] command: reservations, which always persist, Compare and Write, and
+    /// Copy.
     SharedVolume,
 }
 
-/// What a namespace is.
+/// The configuration of a namespace.
 #[derive(Clone)]
 pub struct NamespaceConfig {
-    /// The same on every node that presents it.
+    /// The NSID, which must be the same on every node that presents the namespace.
     pub nsid: u32,
-    /// The same on every node that presents it.
+    /// The UUID, which must be the same on every node that presents the namespace.
     pub uuid: [u8; 16],
-    /// ANA group, 1 and up.
+    /// The ANA group ID, from 1.
     pub ana_group: u32,
-    /// State of the group where this is its first namespace; otherwise the group's stays.
+    /// The initial state of the ANA group, if this is the group's first namespace. Otherwise the group keeps its state.
     pub ana_state: AnaState,
-    /// Where the blocks are.
+    /// The device that holds the blocks.
     pub source: Source,
 }
 
@@ -85,18 +87,18 @@ pub(crate) struct Namespace {
     pub(crate) ana_group: u32,
     pub(crate) ana: Rc<AnaGroupState>,
     pub(crate) source: Source,
-    /// Whether it accepts fused Compare and Write.
+    /// Whether the namespace accepts fused Compare and Write.
     pub(crate) offers_fused: bool,
     pub(crate) fused: crate::fused::FusedGate,
     pub(crate) is_write_protected: Cell<bool>,
     pub(crate) profile: Cell<Profile>,
-    /// The last answer to [`Extended::Usage`].
+    /// The last result of [`Extended::Usage`].
     pub(crate) used_bytes: Cell<Option<u64>>,
-    /// Of its subsystem.
+    /// The health log of the namespace's subsystem.
     pub(crate) health: Rc<Health>,
 }
 
-/// A namespace as one association has it open.
+/// A namespace that one association has opened.
 pub(crate) struct OpenNamespace {
     pub(crate) namespace: Rc<Namespace>,
     pub(crate) backend: Backend,
@@ -131,7 +133,7 @@ impl OpenNamespace {
         }
     }
 
-    /// The association has ended: its device is let go of now, and not with the last command that is under way.
+    /// Drops the device of an association that has ended, without waiting for the last command in flight.
     pub(crate) fn close(&self) {
         if let Backend::Plain(plain) = &self.backend {
             let closed = Rc::new(Closed(self.info()));
@@ -146,12 +148,12 @@ impl OpenNamespace {
         }
     }
 
-    /// Whether its device executes reservation commands, Compare and Write, and Copy.
+    /// Whether the namespace's device executes reservation commands, Compare and Write, and Copy.
     pub(crate) fn is_shared_volume(&self) -> bool {
         self.namespace.profile.get() == Profile::SharedVolume
     }
 
-    /// Admits one command, of which the first part has just arrived.
+    /// Admits a command whose first part has just arrived.
     pub(crate) fn admit(self: &Rc<Self>) -> Admitted {
         Admitted {
             generation: match &self.backend {
@@ -163,16 +165,16 @@ impl OpenNamespace {
     }
 }
 
-/// What a command was admitted to when it arrived. There is one in each command: it is kept small.
+/// The namespace that a command was admitted to when it arrived. Every command has an `Admitted`, so the type is kept small.
 #[derive(Clone)]
 pub(crate) struct Admitted {
     pub(crate) open: Rc<OpenNamespace>,
-    /// [`HostNamespace::generation`] of a drive.
+    /// For a drive, the [`HostNamespace::generation`] at the time of admission.
     generation: u64,
 }
 
 impl Admitted {
-    /// The namespace for the command, all of which had arrived at `arrived`.
+    /// Returns the device for the command, which had arrived completely at `arrived`.
     pub(crate) fn at(&self, arrived: Instant) -> CommandDevice<'_> {
         CommandDevice {
             open: &self.open,
@@ -182,7 +184,7 @@ impl Admitted {
     }
 }
 
-/// A namespace for the operations of one command.
+/// The device through which one command performs its operations.
 #[derive(Clone, Copy)]
 pub(crate) struct CommandDevice<'a> {
     pub(crate) open: &'a OpenNamespace,
@@ -190,15 +192,15 @@ pub(crate) struct CommandDevice<'a> {
     arrived: Instant,
 }
 
-/// A device of one association.
+/// The device of one association.
 pub(crate) struct AssociationDevice {
     device: RefCell<Device>,
-    /// How the device is told when a command arrived.
+    /// Tells the device when the current command arrived.
     arrival: Arrival,
     kato: Option<Duration>,
 }
 
-/// In place of the device of an association that has ended: nothing is begun any more.
+/// Replaces the device of an association that has ended, and refuses every further operation.
 struct Closed(DeviceInfo);
 
 impl BlockDevice for Closed {
@@ -231,14 +233,14 @@ impl BlockDevice for Closed {
     }
 }
 
-/// What one command may do it with.
+/// The handle through which a command submits one operation.
 enum Access {
     Reserved(Admission),
     Plain(Device),
 }
 
 impl CommandDevice<'_> {
-    /// Begins an operation.
+    /// Returns the handle for the next operation, and tells a volume's device when the command arrived.
     fn access(&self) -> Access {
         match &self.open.backend {
             Backend::Reserved(reserved) => Access::Reserved(reserved.admitted_in(self.generation)),
@@ -249,8 +251,9 @@ impl CommandDevice<'_> {
         }
     }
 
-    /// Whether the command has waited for others until its host may have given it up ([`crate::silence`]): nothing of
-    /// it may begin any more. A drive needs no such limit, since who may not change it any more is fenced there.
+    /// Whether the command has waited for other commands so long that its host may have abandoned it ([`crate::silence`]).
+    /// None of its operations may start then. A drive needs no such limit, because its reservations fence the hosts that may
+    /// not write.
     pub(crate) fn is_late(&self) -> bool {
         match &self.open.backend {
             Backend::Reserved(_) => false,
@@ -258,7 +261,7 @@ impl CommandDevice<'_> {
         }
     }
 
-    /// Whether its host ever gives a path up. A guest has no other one, and waits.
+    /// Whether the command's host may ever abandon this path. A guest has no other path, and waits indefinitely.
     pub(crate) fn gives_up(&self) -> bool {
         match &self.open.backend {
             Backend::Reserved(_) => true,
@@ -281,7 +284,7 @@ impl CommandDevice<'_> {
         }
     }
 
-    /// `None` for a drive, which reads into one buffer anyway.
+    /// Returns `None` for a drive, which reads into one buffer anyway.
     pub(crate) fn read_segments(&self, range: LbaRange) -> Option<Io<List<Bytes>>> {
         match self.access() {
             Access::Reserved(_) => None,

@@ -1,9 +1,9 @@
-//! What this node presents: subsystems, namespaces, who may connect, and the discovery log.
+//! The registry of what this node presents to hosts: subsystems, namespaces, allowed hosts, and the discovery log.
 //!
-//! One registry per data thread, shared by all its listeners and connections; the owner (the agent) changes it at
-//! run time and every change reaches the hosts concerned as an asynchronous event.
+//! Each data thread has one registry, which all its listeners and connections share. The registry's owner (the agent)
+//! changes it at run time, and the hosts concerned learn of a change through an asynchronous event.
 //!
-//! What this does not do: it opens no socket, and decides nothing about where a volume is owned.
+//! The registry opens no socket, and does not decide which node owns a volume.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,35 +30,35 @@ use crate::outstanding::{Outstanding, VOLUME_DROPPED_MAX};
 use crate::refusals::Refusals;
 use crate::reservation::table::Notice;
 
-/// In a discovery log entry: Transport Requirements, and the Security Type of TCP.
+/// Values for a discovery log entry: Transport Requirements, and the Security Type of TCP.
 const TREQ_SECURE_CHANNEL_REQUIRED: u8 = 1;
 const SECTYPE_TLS13: u8 = 2;
 
 /// Limits and identity of this node's controllers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegistryConfig {
-    /// First controller identifier that this node gives in each subsystem. Nodes that present the same subsystem need
-    /// ranges that do not meet.
+    /// The first controller ID that this node assigns in each subsystem. Nodes that present the same subsystem need ranges
+    /// that do not overlap.
     pub cntlid_min: u16,
-    /// Last one, at most `0xffef`. With the first it says how many controllers a subsystem has on this node at most.
+    /// The last controller ID, at most `0xffef`. The size of the range limits a subsystem's controllers on this node.
     pub cntlid_max: u16,
     /// Most I/O queues of a controller.
     pub io_queues_max: u16,
     /// Most entries of a queue, 2 to 1024.
     pub queue_entries_max: u16,
-    /// Highest ANA group identifier, and the number of groups: sizes a host's ANA log.
+    /// The highest ANA group ID, which is also the number of groups. A host sizes its ANA log by this number.
     pub ana_group_max: u32,
     /// Firmware revision that hosts are shown, at most 8 bytes.
     pub firmware: String,
-    /// Command Quiesce Time, in whole milliseconds: how long after a host lost an association a command of it may still
-    /// begin. For devices that send commands on to others; what this crate does itself needs none.
+    /// Command Quiesce Time, in whole milliseconds: how long after a host has lost an association its commands may still
+    /// start. Only devices that forward commands to other nodes need such a time; this crate itself needs none.
     pub command_quiesce: Duration,
-    /// Whether fused Compare and Write is offered for [`Source::PerAssociation`] namespaces. A pair is atomic only among
-    /// the commands of this registry, so this must be off if other nodes present the same namespaces. It does not concern
-    /// a [`Profile::SharedVolume`].
+    /// Whether fused Compare and Write is offered for [`Source::PerAssociation`] namespaces. A pair is atomic only among the
+    /// commands of this registry, so this must be off if other nodes present the same namespaces. The setting does not
+    /// affect a [`Profile::SharedVolume`].
     pub fused_per_association: bool,
-    /// Whether a later write may overtake an earlier one in a [`Source::PerAssociation`] device, as in one that retries. A
-    /// host that comes back then waits for all that it has left behind.
+    /// Whether a later write may overtake an earlier write in a [`Source::PerAssociation`] device, as in a device that
+    /// retries. A host that reconnects then waits for all commands of its dropped connections.
     pub devices_reorder: bool,
 }
 
@@ -83,12 +83,12 @@ impl Default for RegistryConfig {
 pub enum AllowedHosts {
     /// Every host.
     Any,
-    /// These; an empty list is nobody.
+    /// Only the listed hosts. An empty list allows no host.
     List(BTreeSet<Nqn>),
 }
 
 impl AllowedHosts {
-    /// Whether `hostnqn` is one of them.
+    /// Whether `hostnqn` is allowed.
     #[must_use]
     pub fn contains(&self, hostnqn: &Nqn) -> bool {
         match self {
@@ -98,21 +98,21 @@ impl AllowedHosts {
     }
 }
 
-/// A subsystem.
+/// The configuration of a subsystem.
 #[derive(Clone, Debug)]
 pub struct SubsystemConfig {
-    /// Its name.
+    /// The subsystem's NQN.
     pub nqn: Nqn,
-    /// Serial number, at most 20 bytes; the same on every node that presents it.
+    /// Serial number, at most 20 bytes. It must be the same on every node that presents the subsystem.
     pub serial: String,
-    /// Model number, at most 40 bytes; the same on every node that presents it.
+    /// Model number, at most 40 bytes. It must be the same on every node that presents the subsystem.
     pub model: String,
-    /// Who may connect.
+    /// The hosts that may connect.
     pub hosts: AllowedHosts,
-    /// Highest NSID, and most namespaces; at most 1024.
+    /// The highest NSID, which is also the most namespaces. At most 1024.
     pub namespaces_max: u32,
-    /// Whether hosts are told that any command is as good as a Keep Alive (TBKAS). Linux before 6.5 looks too seldom
-    /// then, and is silent for up to its whole timeout, so only agents are told.
+    /// Whether the controllers advertise that any command counts as a Keep Alive (TBKAS). With TBKAS, Linux before 6.5
+    /// checks for traffic too seldom, and is silent for up to its whole timeout. So only subsystems for agents advertise it.
     pub traffic_keeps_alive: bool,
 }
 
@@ -121,26 +121,26 @@ pub struct SubsystemConfig {
 pub struct DiscoveryRecord {
     /// The subsystem.
     pub subnqn: Nqn,
-    /// Where a node presents it.
+    /// The address at which a node presents the subsystem.
     pub address: SocketAddr,
     /// The transport that reaches the address.
     pub transport: TransportType,
-    /// A number of the port, the same for one node in all records.
+    /// The port ID, which is the same for one node in all records.
     pub portid: u16,
-    /// Who is shown the record.
+    /// The hosts that are shown the record.
     pub hosts: AllowedHosts,
 }
 
-/// Why a change of the registry was refused. The caller's mistake.
+/// Why a change of the registry was refused. Each of these errors is a mistake of the caller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegistryError {
-    /// The subsystem is there already.
+    /// The subsystem already exists.
     #[error("subsystem {0} already exists")]
     SubsystemExists(Nqn),
     /// No such subsystem.
     #[error("no subsystem {0}")]
     NoSuchSubsystem(Nqn),
-    /// The namespace is there already.
+    /// The namespace already exists.
     #[error("namespace {nsid} of {subnqn} already exists")]
     NamespaceExists {
         /// Subsystem.
@@ -156,32 +156,32 @@ pub enum RegistryError {
         /// Namespace.
         nsid: u32,
     },
-    /// An NSID of 0 or above the subsystem's most, or an ANA group of 0 or above the registry's.
+    /// An NSID, an ANA group ID or a number of namespaces is 0 or above its limit.
     #[error("{what} {value} is out of range (1 to {max})")]
     OutOfRange {
-        /// Which number.
+        /// The name of the value.
         what: &'static str,
-        /// As given.
+        /// The value that was given.
         value: u32,
-        /// Limit.
+        /// The highest valid value.
         max: u32,
     },
 }
 
-/// A subsystem has as many controllers as this node may give it.
+/// A subsystem has used all controller IDs that this node may assign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the subsystem has reached its limit of {most} controllers on this node")]
 pub(crate) struct NoCntlid {
     most: usize,
 }
 
-/// What this node presents. See the module.
+/// The subsystems, namespaces and discovery log that this node presents. See the module.
 pub struct Registry {
     config: RegistryConfig,
     subsystems: RefCell<BTreeMap<Nqn, Rc<Subsystem>>>,
     discovery: RefCell<Discovery>,
-    /// By subsystem, the discovery subsystem among them, and identifier, which says nothing beyond its subsystem:
-    /// whoever fills one takes no place in another.
+    /// The controllers by subsystem (including the discovery subsystem) and controller ID. IDs are unique only within a
+    /// subsystem, so a host that exhausts the IDs of one subsystem takes none from another.
     controllers: RefCell<BTreeMap<(Nqn, u16), Rc<Controller>>>,
     cntlid_last: Cell<u16>,
     authenticator: RefCell<Option<Rc<dyn Authenticator>>>,
@@ -197,7 +197,7 @@ struct Discovery {
     first_ports: BTreeMap<Nqn, u16>,
 }
 
-/// A subsystem and what it holds.
+/// A subsystem, with its namespaces and ANA groups.
 pub(crate) struct Subsystem {
     pub(crate) config: SubsystemConfig,
     hosts: RefCell<AllowedHosts>,
@@ -212,10 +212,10 @@ pub(crate) struct Subsystem {
 }
 
 impl Registry {
-    /// An empty registry.
+    /// Returns an empty registry.
     ///
     /// # Panics
-    /// If the configuration's limits contradict themselves.
+    /// If a limit in the configuration is out of range.
     #[must_use]
     pub fn new(config: RegistryConfig) -> Rc<Self> {
         assert!(
@@ -244,13 +244,14 @@ impl Registry {
         })
     }
 
-    /// The configuration.
+    /// Returns the configuration.
     #[must_use]
     pub fn config(&self) -> &RegistryConfig {
         &self.config
     }
 
-    /// Sets who decides which hosts have to authenticate. Without one, none has to. Connected queues are not affected.
+    /// Sets the authenticator, which decides which hosts have to authenticate. By default no host has to. Connected queues
+    /// are not affected.
     pub fn set_authenticator(&self, authenticator: Rc<dyn Authenticator>) {
         self.authenticator.replace(Some(authenticator));
     }
@@ -309,7 +310,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Changes who may connect; the associations of hosts that may not any more are dropped.
+    /// Changes which hosts may connect, and drops the associations of hosts that are no longer allowed.
     ///
     /// # Errors
     /// [`RegistryError::NoSuchSubsystem`].
@@ -328,7 +329,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Gives the new controllers of one subsystem other IDs than those of [`RegistryConfig`].
+    /// Sets the range of IDs for the new controllers of one subsystem, in place of the range in [`RegistryConfig`].
     ///
     /// # Errors
     /// There is no such subsystem.
@@ -337,14 +338,14 @@ impl Registry {
         Ok(())
     }
 
-    /// Whether a subsystem is presented and a host may connect to it.
+    /// Whether the subsystem is presented, and the host may connect to it.
     #[must_use]
     pub fn allows(&self, subnqn: &Nqn, hostnqn: &Nqn) -> bool {
         self.subsystem(subnqn)
             .is_some_and(|subsystem| subsystem.allows(hostnqn))
     }
 
-    /// Presents a namespace; hosts are told.
+    /// Presents a namespace, and notifies the hosts.
     ///
     /// # Errors
     /// [`RegistryError`].
@@ -402,8 +403,8 @@ impl Registry {
         Ok(())
     }
 
-    /// Withdraws a namespace; hosts are told. Commands in execution finish, but for those that go on to somebody else,
-    /// whose outcome is unknown.
+    /// Withdraws a namespace, and notifies the hosts. Commands in execution finish, except those that the device forwards to
+    /// another node, whose outcome is unknown.
     ///
     /// # Errors
     /// [`RegistryError`].
@@ -425,7 +426,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Says that a namespace's device has another size now; hosts are told.
+    /// Notifies the hosts that a namespace's device has changed its size.
     ///
     /// # Errors
     /// [`RegistryError`].
@@ -436,7 +437,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Says that a namespace's device refuses writes, so that hosts use it read-only.
+    /// Reports a namespace as write protected, so that hosts use it read-only. The device itself must refuse the writes.
     ///
     /// # Errors
     /// [`RegistryError`].
@@ -449,7 +450,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Says what a namespace's device offers. Hosts that are connected may learn of it only when they connect again.
+    /// Sets the features that a namespace's device offers. Connected hosts may learn of them only when they reconnect.
     ///
     /// # Errors
     /// [`RegistryError`].
@@ -474,7 +475,7 @@ impl Registry {
         }
     }
 
-    /// Sets the ANA state of the group that a namespace belongs to; hosts are told if it changes.
+    /// Sets the ANA state of the group that a namespace belongs to, and notifies the hosts if the state changes.
     ///
     /// # Errors
     /// [`RegistryError`].
@@ -497,7 +498,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Replaces the discovery log; hosts of the discovery subsystem are told if it changes.
+    /// Replaces the discovery log, and notifies the hosts of the discovery subsystem if the log changes.
     pub fn set_discovery(&self, records: Vec<DiscoveryRecord>) {
         {
             let mut discovery = self.discovery.borrow_mut();
@@ -516,7 +517,7 @@ impl Registry {
         }
     }
 
-    /// Lists this port of a subsystem before its others in the discovery log. Hosts get no event, since the entries stay.
+    /// Lists this port of a subsystem before its other ports in the discovery log. Hosts get no event for a new order.
     pub fn list_port_first(&self, subnqn: &Nqn, portid: u16) {
         let mut discovery = self.discovery.borrow_mut();
         if discovery.first_ports.insert(subnqn.clone(), portid) != Some(portid) {
@@ -524,7 +525,7 @@ impl Registry {
         }
     }
 
-    /// Every association with a subsystem (the discovery subsystem's included).
+    /// Returns every association, including those with the discovery subsystem.
     #[must_use]
     pub fn associations(&self) -> Vec<Association> {
         self.all_controllers()
@@ -533,8 +534,8 @@ impl Registry {
             .collect()
     }
 
-    /// Ends every `serve` of this registry: no more connections are accepted, commands in execution finish and are
-    /// answered, connections close.
+    /// Ends every `serve` of this registry: no more connections are accepted, commands in execution finish and their
+    /// completions are sent, and then the connections close.
     pub fn shutdown(&self) {
         self.shutdown.send_replace(true);
     }
@@ -547,9 +548,9 @@ impl Registry {
         self.subsystems.borrow().get(subnqn).cloned()
     }
 
-    /// The discovery log as `hostnqn` sees it, from one KiB to another: the first one is the header, and each record has
-    /// one. Hosts read it in small pieces, and one with many volumes on many nodes has thousands of records. `None` if it
-    /// ends before.
+    /// Returns the range `kib` of the discovery log as `hostnqn` sees it. The header and each record take one KiB. Only that
+    /// range is built, because hosts read the log in small parts, and a host with many volumes on many nodes has thousands
+    /// of records. Returns `None` if the range starts past the end of the log.
     pub(crate) fn discovery_log(&self, hostnqn: &Nqn, kib: Range<usize>) -> Option<Vec<u8>> {
         let discovery = self.discovery.borrow();
         let shown = discovery
@@ -585,7 +586,7 @@ impl Registry {
         Some(part)
     }
 
-    /// A controller identifier that is free in a subsystem, the one given last comes last.
+    /// Returns a controller ID that is free in a subsystem. IDs are assigned round robin, so the latest ID is reused last.
     pub(crate) fn free_cntlid(&self, subnqn: &Nqn) -> Result<u16, NoCntlid> {
         let mut found = self.next_cntlid(subnqn);
         if found.is_err() && *subnqn == Nqn::discovery() {
@@ -701,7 +702,7 @@ impl Subsystem {
         self.hosts.borrow().contains(hostnqn)
     }
 
-    /// Whether it presents a drive, which may take a host's writes in any order.
+    /// Whether the subsystem presents a drive, which may execute a host's writes in any order.
     pub(crate) fn has_drives(&self) -> bool {
         let namespaces = self.namespaces.borrow();
         namespaces
@@ -709,7 +710,7 @@ impl Subsystem {
             .any(|namespace| matches!(namespace.source, Source::Reserved(_)))
     }
 
-    /// Whether it presents a [`Profile::SharedVolume`].
+    /// Whether the subsystem presents a [`Profile::SharedVolume`].
     pub(crate) fn has_shared_volumes(&self) -> bool {
         let namespaces = self.namespaces.borrow();
         namespaces
@@ -717,7 +718,7 @@ impl Subsystem {
             .any(|namespace| namespace.profile.get() == Profile::SharedVolume)
     }
 
-    /// Whether a host may have only one association with it.
+    /// Whether a host may have only one association with the subsystem.
     pub(crate) fn is_single_path(&self) -> bool {
         let namespaces = self.namespaces.borrow();
         namespaces
@@ -725,8 +726,9 @@ impl Subsystem {
             .any(|namespace| matches!(&namespace.source, Source::Reserved(drive) if drive.is_single_path()))
     }
 
-    /// How many commands of its dropped connections a host that comes back is not made to wait for. A volume takes writes in
-    /// the order in which they arrive, whichever connection they came by: there they only must not become too many.
+    /// Returns how many commands of a host's dropped connections may still be in flight when its next Connect completes. A
+    /// volume executes writes in their order of arrival, whichever connection they came by, so it only needs a bound on
+    /// their number.
     pub(crate) fn dropped_max(&self) -> usize {
         if self.has_drives() || self.devices_reorder {
             0
@@ -735,15 +737,15 @@ impl Subsystem {
         }
     }
 
-    /// What dropped connections of a host still have in a device.
+    /// Returns the count of commands that a host's dropped connections still have in devices.
     pub(crate) fn outstanding(&self, hostnqn: &Nqn, hostid: HostId) -> Rc<Outstanding> {
         let mut all = self.outstanding.borrow_mut();
-        // Hosts come and go with fresh identifiers: forget those with neither connections nor commands.
+        // Hosts come and go with fresh identifiers, so forget the hosts that have neither connections nor commands.
         all.retain(|_, outstanding| Rc::strong_count(outstanding) > 1 || outstanding.dropped() > 0);
         Rc::clone(all.entry((hostnqn.clone(), hostid)).or_default())
     }
 
-    /// The ANA log page of this node.
+    /// Returns the subsystem's ANA log page on this node.
     pub(crate) fn ana_log(&self, groups_only: bool) -> AnaLog {
         let namespaces = self.namespaces.borrow();
         let groups = self.ana_groups.borrow();

@@ -1,16 +1,16 @@
-//! How long a host has been silent, and what its next words are worth then.
+//! The keep-alive timer of an association, and the rule that rejects stale commands.
 //!
-//! A host that gets no answer to a Keep Alive within its timeout gives the association up, and repeats its commands on
-//! another path. What it had sent before may still lie in a socket: of a process that was stopped, or behind a
-//! network that was cut for a while. Executed then, it would undo what the host wrote since (a ghost write). So:
+//! A host whose Keep Alive does not complete within its timeout abandons the association, and retries its commands on
+//! another path. The commands that it sent before may still wait in a socket, because the target's process was stopped or
+//! the network was cut for a while. Executing them later would undo the host's newer writes (a ghost write). So:
 //!
-//! - silence of a whole timeout ends the association before anything that came since is looked at;
-//! - after three quarters of it, commands that lay in the sockets are refused as not begun, on every queue until it has
-//!   been read empty once, and the host sends them again. The last quarter is for the time between the host's clock and
-//!   this one: what a command takes from here to its device, or to the volume's owner.
+//! - Silence for a whole timeout ends the association, before any bytes that arrived since are parsed.
+//! - Silence for three quarters of the timeout is a *lapse*. After a lapse, each queue refuses its commands as not started
+//!   until its socket has been drained once, and the host sends them again. The last quarter is a margin for the time that a
+//!   command takes from this check to its device, or to the volume's owner.
 //!
-//! A host that sends nothing else sends a Keep Alive every half of its timeout, so none of this happens to one that is
-//! heard. Without a timeout there is nothing that could be concluded from silence.
+//! An idle host sends a Keep Alive every half of its timeout, so a host whose traffic arrives never has a lapse. Without a
+//! timeout, silence has no consequences.
 //!
 //! NVM Express Base Specification 2.0, "Keep Alive".
 
@@ -19,32 +19,32 @@ use std::time::{Duration, Instant};
 
 use weft_proto::deliberate::{Bug, planted};
 
-/// What was heard of a host, on all queues of its association.
+/// Tracks when a host last sent traffic, on any queue of its association.
 #[derive(Debug)]
 pub struct Silence {
     kato: Cell<Option<Duration>>,
     heard: Cell<Instant>,
-    /// How often it was silent for so long that its commands may be late.
+    /// The number of lapses: silences so long that the host's commands may be stale.
     lapses: Cell<u64>,
 }
 
-/// What may be done with what was just read.
+/// Whether the commands that were just read may be executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Heard {
-    /// Everything.
+    /// The commands may be executed.
     InTime,
-    /// It may have been given up: nothing of it may take effect.
+    /// The host may have abandoned the commands, so none of them may take effect.
     Late,
-    /// The association is over.
+    /// The keep-alive timeout has expired, and the association is over.
     Expired,
 }
 
-/// Which of the lapses one queue has left behind it: it has been read empty since.
+/// The number of lapses at the time a queue's socket was last drained. After a later lapse, the queue's commands are stale.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReadEmpty(u64);
 
 impl Silence {
-    /// Of a host that was heard `now`, with this Keep Alive Timeout.
+    /// Starts the timer of a host whose last traffic was `now`, with this Keep Alive Timeout.
     #[must_use]
     pub fn new(kato: Option<Duration>, now: Instant) -> Self {
         Self {
@@ -54,7 +54,7 @@ impl Silence {
         }
     }
 
-    /// Keep Alive Timeout; `None` if there is none.
+    /// Returns the Keep Alive Timeout, or `None` if the association has none.
     #[must_use]
     pub fn kato(&self) -> Option<Duration> {
         self.kato.get()
@@ -65,7 +65,7 @@ impl Silence {
         self.kato.set(kato);
     }
 
-    /// When the host has been silent for too long.
+    /// Returns when the keep-alive timeout expires, unless traffic arrives first.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         if planted(Bug::ForgiveSilence) {
@@ -74,12 +74,12 @@ impl Silence {
         self.kato().map(|kato| self.heard.get() + kato)
     }
 
-    /// The host is heard, on a queue with `read_empty` (Traffic Based Keep Alive).
+    /// Records traffic on a queue that was last drained at `read_empty` (Traffic Based Keep Alive), and judges its commands.
     pub fn hear(&self, now: Instant, read_empty: ReadEmpty) -> Heard {
         self.hear_delayed(now, now, read_empty)
     }
 
-    /// Does [`Self::hear`] for traffic that may have `arrived` earlier. It is no sign of the host's life after that.
+    /// Like [`Self::hear`], for traffic that may have `arrived` earlier. It proves only that the host was alive then.
     pub(crate) fn hear_delayed(&self, arrived: Instant, now: Instant, read_empty: ReadEmpty) -> Heard {
         let heard = self.judge(now, read_empty);
         if heard == Heard::Expired {
@@ -94,7 +94,8 @@ impl Silence {
         heard
     }
 
-    /// What may be done `now` with what was received before, on a queue with `read_empty`.
+    /// Returns whether commands that were received earlier may be executed `now`, on a queue that was last drained at
+    /// `read_empty`.
     pub fn judge(&self, now: Instant, read_empty: ReadEmpty) -> Heard {
         if self.deadline().is_some_and(|deadline| now >= deadline) {
             Heard::Expired
@@ -110,13 +111,13 @@ impl Silence {
         now.saturating_duration_since(self.heard.get())
     }
 
-    /// Whether the host has been silent for so long that it may have given up what it sent before.
+    /// Whether the host has been silent for so long that it may have abandoned the commands that it sent before.
     fn is_lapse(&self, now: Instant) -> bool {
         let silence = self.duration(now);
         !planted(Bug::ForgiveSilence) && self.kato().is_some_and(|kato| silence >= kato * 3 / 4)
     }
 
-    /// What a queue is worth of which nothing is left to be read, or that is new.
+    /// Returns the mark for a queue that is new, or whose socket has just been drained.
     #[must_use]
     pub fn read_empty(&self) -> ReadEmpty {
         ReadEmpty(self.lapses.get())

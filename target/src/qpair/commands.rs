@@ -1,5 +1,5 @@
-//! The commands of a queue pair on any fabric: Connect, authentication, identifiers, fused pairs, and data that has to
-//! be asked for.
+//! The state of a queue pair's commands, on any fabric: Connect, authentication, command identifiers, fused pairs, and the
+//! transfer of data that is not in the capsule.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -18,53 +18,54 @@ use super::cid_set::CidSet;
 use super::{CAPSULE_BYTES_MAX, H2C_DATA_BYTES_MAX, R2T_BYTES_MAX};
 use crate::request::{Completion, Pieces, Request, TRANSFER_BYTES_MAX, Transfer, direction};
 
-/// What a transfer counts against [`R2T_BYTES_MAX`]. What fits a capsule counts for nothing: it is bounded by the queue's
-/// entries, as it would be there, and may be the TRIM that others wait for.
+/// Returns how many bytes of a transfer count against [`R2T_BYTES_MAX`]. A transfer that would fit a capsule counts as 0:
+/// the queue's entries bound such transfers, as they bound in-capsule data, and it may be the TRIM that other commands wait
+/// for.
 fn counted(bytes: u32) -> u32 {
     if bytes > CAPSULE_BYTES_MAX { bytes } else { 0 }
 }
 
-/// Data that comes in shorter pieces than this is copied while more of it is awaited: a piece keeps the whole buffer
-/// that it was received in, of a few hundred KiB. Hosts send pieces of [`H2C_DATA_BYTES_MAX`], the last of a command
-/// apart, which waits for nothing.
+/// A received buffer shorter than this is copied if more data of the command is awaited, because a slice keeps its whole
+/// receive buffer of a few hundred KiB alive. Hosts send PDUs of [`H2C_DATA_BYTES_MAX`], except for the last PDU of a
+/// command, which does not have to wait.
 const LENT_BYTES_MIN: usize = H2C_DATA_BYTES_MAX as usize / 2;
 
-/// What may legally arrive next.
+/// The state of the queue pair, which determines what the host may send next.
 #[derive(Debug)]
 pub(super) enum State {
     /// Only a Fabrics Connect.
     ExpectConnect,
-    /// Nothing, until the Connect is answered.
+    /// Nothing, until the Connect has completed.
     Connecting,
     /// One authentication command at a time, and its data. Other commands fail.
     Authenticating,
-    /// Commands, and data that was asked for.
+    /// Commands, and the data that the target has requested.
     Ready,
-    /// One side has ended the connection; what still arrives is ignored.
+    /// One side has ended the connection. Anything that still arrives is ignored.
     Closing,
 }
 
-/// What a transport does for [`Commands`]. It only queues; its connection sends.
+/// The operations that [`Commands`] needs from a transport. They only queue output, which the connection sends later.
 pub(crate) trait Wire {
-    /// Whether the data of a Connect may have to be asked for.
+    /// Whether the data of a Connect may be outside its capsule, so that the target has to fetch it.
     const FETCHES_CONNECT_DATA: bool;
 
     /// Returns where the data of a command is.
     fn data_pointer(sqe: &Sqe) -> Result<DataPointer, Status>;
 
-    /// Asks the host for all data of a command.
+    /// Requests all data of a command from the host.
     fn request_data(&mut self, cid: u16, length: u32);
 
-    /// Sends `data`, which may be empty, and then `response`. With `is_optional` the data may stand for the response.
+    /// Sends `data`, which may be empty, and then `response`. With `is_optional`, the data may replace the response.
     fn respond(&mut self, response: &Cqe, data: Pieces, is_optional: bool);
 
-    /// The queue has been connected as an I/O queue.
+    /// Called when the queue has been connected as an I/O queue.
     fn start_io(&mut self) {}
 
     /// Tells the host why the connection ends, if the transport can.
     fn terminate(&mut self, _reason: TermReason, _offending: &[u8]) {}
 
-    /// Returns the bytes that wait to be sent.
+    /// Returns the number of bytes that wait to be sent.
     fn queued_bytes(&self) -> usize;
 }
 
@@ -82,18 +83,18 @@ pub(crate) struct Commands<T, W> {
     pub(crate) wire: W,
     /// Commands in flight, by CID.
     inflight: CidSet,
-    /// Commands whose data is on its way, by CID.
+    /// Commands that wait for their data, by CID.
     receiving: BTreeMap<u16, Receiving<T>>,
-    /// Commands that wait until more data may be asked for.
+    /// The CIDs of commands whose data cannot be requested yet, for lack of room.
     waiting: VecDeque<u16>,
-    /// Counted against [`R2T_BYTES_MAX`].
+    /// The bytes that count against [`R2T_BYTES_MAX`].
     r2t_bytes: u32,
     fused: Fused<T>,
-    /// Of the submission queue; 0 until connected.
+    /// The size of the submission queue. It is 0 until the Connect has completed.
     pub(super) entries: u16,
     sqhd: u16,
     flow_control: bool,
-    /// Until connected.
+    /// The deadline for the Connect and any authentication. `None` once the queue is connected.
     deadline: Option<Instant>,
 }
 
@@ -103,14 +104,14 @@ struct Receiving<T> {
     request: Request<T>,
     length: u32,
     received: u32,
-    /// Short pieces that have come since the last long one.
+    /// A copy of the short buffers that have arrived since the last long buffer.
     gathered: BytesMut,
     asked: bool,
     damaged: bool,
 }
 
 impl<T> Receiving<T> {
-    /// Keeps a piece that has been counted.
+    /// Keeps received data, which `received` already includes.
     fn keep(&mut self, data: Bytes) {
         if self.received < self.length && data.len() < LENT_BYTES_MIN {
             self.gathered.extend_from_slice(&data);
@@ -125,19 +126,19 @@ impl<T> Receiving<T> {
     }
 }
 
-/// Fused pairs under way. The two halves arrive back to back; their data may not.
+/// The incomplete fused pairs. The two commands of a pair arrive back to back, but their data may arrive later.
 #[derive(Debug)]
 struct Fused<T> {
-    /// A first half arrived last: the next command has to be its second.
+    /// The CID of the last command, if that was a first half. The next command has to be its second half.
     open: Option<u16>,
-    /// Second half by first half.
+    /// The CID of each second half, by the CID of its first half.
     pairs: BTreeMap<u16, u16>,
-    /// Halves that have all their data.
+    /// The halves that have all their data, by CID.
     ready: BTreeMap<u16, Request<T>>,
 }
 
 impl<T, W: Wire> Commands<T, W> {
-    /// For a connection that has to be connected by `deadline`.
+    /// Returns the state of a new connection, which has to be connected by `deadline`.
     pub(crate) fn new(wire: W, deadline: Instant) -> Self {
         Self {
             state: State::ExpectConnect,
@@ -158,8 +159,8 @@ impl<T, W: Wire> Commands<T, W> {
         }
     }
 
-    /// Takes a capsule, and returns its request if that has all its data. `admit` is called once for a command, in the
-    /// instant it arrives.
+    /// Handles a capsule, and returns its request if the request has all its data. `admit` is called once for each command,
+    /// as soon as the command arrives.
     #[inline(always)]
     pub(crate) fn handle_capsule(
         &mut self,
@@ -179,7 +180,7 @@ impl<T, W: Wire> Commands<T, W> {
         }
     }
 
-    /// Takes the time.
+    /// Closes the connection if it is not connected by its deadline.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         if self.deadline.is_some_and(|deadline| now >= deadline) {
             self.deadline = None;
@@ -187,7 +188,7 @@ impl<T, W: Wire> Commands<T, W> {
         }
     }
 
-    /// Takes the success of a Connect: commands may follow. Give its completion afterwards.
+    /// Records that the Connect has succeeded, so that commands may follow. Pass the Connect's completion afterwards.
     pub(crate) fn handle_connected(&mut self, connect: Connect) {
         self.handle_challenged(connect);
         if matches!(self.state, State::Authenticating) {
@@ -199,8 +200,8 @@ impl<T, W: Wire> Commands<T, W> {
         }
     }
 
-    /// Takes a Connect that demands authentication, and whose completion follows. Only authentication commands are
-    /// yielded until [`Self::handle_connected`]. The deadline goes on.
+    /// Records that the Connect requires authentication. Its completion follows. Until [`Self::handle_connected`], only
+    /// authentication commands are returned to the caller, and the deadline still applies.
     pub(crate) fn handle_challenged(&mut self, connect: Connect) {
         if matches!(self.state, State::Connecting) {
             self.state = State::Authenticating;
@@ -211,24 +212,24 @@ impl<T, W: Wire> Commands<T, W> {
         }
     }
 
-    /// Gives a queue pair that is not connected yet more time.
+    /// Extends the deadline of a queue pair that is not connected yet.
     pub(crate) fn extend_deadline(&mut self, time: Duration) {
         self.deadline = self.deadline.map(|deadline| deadline + time);
     }
 
-    /// Takes the end of a command that was yielded.
+    /// Sends the completion of a command in flight, and frees its identifier.
     pub(crate) fn handle_completion(&mut self, completion: Completion) {
         if self.inflight.remove(completion.cid) {
             self.send_completion(completion);
         }
     }
 
-    /// A command waits for an event. SPDK uses its identifier again when it detaches, so that is free from now on.
+    /// Frees the identifier of a command that waits for an event, because SPDK reuses that identifier when it detaches.
     pub(crate) fn handle_parked(&mut self, cid: u16) {
         self.inflight.remove(cid);
     }
 
-    /// Sends a completion. Callers outside use it only for a command that was parked.
+    /// Sends a completion. Other modules call this only for a command that was parked.
     #[inline]
     pub(crate) fn send_completion(&mut self, completion: Completion) {
         let Completion {
@@ -241,23 +242,23 @@ impl<T, W: Wire> Commands<T, W> {
             return;
         }
         if matches!(self.state, State::Connecting) {
-            // The Connect failed. The host may correct itself on this connection.
+            // The Connect failed. The host may send another Connect on this connection.
             self.state = State::ExpectConnect;
         }
         let data = if status.is_success() { data } else { Pieces::new() };
         let sqhd = if self.flow_control { self.sqhd } else { 0xffff };
-        // Without SQ flow control a response with nothing to say can be left out.
+        // Without SQ flow control, a response that carries no result can be omitted.
         let is_optional = !self.flow_control && result == 0;
         self.wire
             .respond(&Cqe::new(cid, sqhd, status, result), data, is_optional);
     }
 
-    /// Takes note that a command in execution holds so much data.
+    /// Records that a command in execution holds `bytes` of data, which limits how much more data is requested.
     pub(crate) fn hold(&mut self, bytes: u32) {
         self.r2t_bytes += counted(bytes);
     }
 
-    /// The end of [`Self::hold`].
+    /// Undoes [`Self::hold`], and requests the data for which there is now room.
     pub(crate) fn release(&mut self, bytes: u32) {
         self.r2t_bytes -= counted(bytes);
         if !self.waiting.is_empty() && !self.is_closing() {
@@ -265,17 +266,17 @@ impl<T, W: Wire> Commands<T, W> {
         }
     }
 
-    /// Ends the connection from this side, without an accusation: the controller is gone.
+    /// Ends the connection from the target's side without reporting a protocol error, as when the controller is gone.
     pub(crate) fn handle_close(&mut self) {
         self.state = State::Closing;
     }
 
-    /// When [`Self::handle_timeout`] has to be called.
+    /// Returns when [`Self::handle_timeout`] has to be called.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         self.deadline
     }
 
-    /// Data of the commands that wait for more of it, or for the other half of their fused pair.
+    /// Returns the bytes held by commands that wait for more data, or for the other half of their fused pair.
     #[inline]
     pub(crate) fn incomplete_bytes(&self) -> usize {
         if self.receiving.is_empty() && self.fused.ready.is_empty() {
@@ -290,7 +291,7 @@ impl<T, W: Wire> Commands<T, W> {
             .sum()
     }
 
-    /// Whether the connection is to be closed once what is queued has been sent.
+    /// Whether the connection is to be closed once the queued bytes have been sent.
     pub(crate) fn is_closing(&self) -> bool {
         matches!(self.state, State::Closing)
     }
@@ -354,7 +355,7 @@ impl<T, W: Wire> Commands<T, W> {
         self.refuse(cid, status.dnr())
     }
 
-    // It has a second, cold caller.
+    // Inlining is forced because the function has a second, cold caller.
     #[inline(always)]
     fn handle_command(
         &mut self,
@@ -407,7 +408,7 @@ impl<T, W: Wire> Commands<T, W> {
                 }
             }
         };
-        // Made in each of the places it goes to, for the reason that `Request::new` gives.
+        // Each arm creates the request in place, because moving a request that was just written stalls the processor.
         match (asked_for, fuse) {
             (None, Fuse::Normal) => Some(Request::new(sqe, data, answer_bytes_max, admitted, now)),
             (None, Fuse::First | Fuse::Second) => {
@@ -420,7 +421,7 @@ impl<T, W: Wire> Commands<T, W> {
         }
     }
 
-    /// Keeps a command until its data has come, which is asked for as soon as there is room.
+    /// Keeps a command until its data has arrived. The data is requested as soon as there is room.
     fn receive(&mut self, request: Request<T>, length: u32) {
         let cid = request.cid();
         let receiving = Receiving {
@@ -440,7 +441,7 @@ impl<T, W: Wire> Commands<T, W> {
         self.ask_for_data();
     }
 
-    /// Returns the part of a command's data that has been asked for and has not come.
+    /// Returns the range of a command's data that has been requested and has not arrived.
     pub(super) fn awaited(&self, cid: u16) -> Option<Range<u32>> {
         let receiving = self.receiving.get(&cid).filter(|receiving| receiving.asked)?;
         Some(receiving.received..receiving.length)
@@ -451,8 +452,8 @@ impl<T, W: Wire> Commands<T, W> {
         !self.receiving.is_empty()
     }
 
-    /// Takes the next `length` bytes of a command's data, which must be awaited; `data` is `None` if they were damaged.
-    /// Returns the request if it is complete. It counts as arrived at `arrived`, or else when its capsule did.
+    /// Handles the next `length` bytes of a command's data, which must be awaited. `data` is `None` if they were damaged.
+    /// Returns the request if it is complete. Its time of arrival is `arrived`, or else that of its capsule.
     pub(crate) fn handle_data(
         &mut self,
         cid: u16,
@@ -485,7 +486,7 @@ impl<T, W: Wire> Commands<T, W> {
         request
     }
 
-    /// Stops waiting for the data of one I/O command that is not fused, and returns it so that it can be refused.
+    /// Stops waiting for the data of one I/O command that is not fused, and returns the command so that it can be refused.
     pub(crate) fn take_incomplete(&mut self) -> Option<Request<T>> {
         let is_plain = |sqe: &Sqe| sqe.fuse() == Ok(Fuse::Normal) && !FabricsCommand::is_fabrics(sqe);
         let mut all = self.receiving.iter();
@@ -495,7 +496,7 @@ impl<T, W: Wire> Commands<T, W> {
         request
     }
 
-    /// Asks for the data that there is room for.
+    /// Requests the data of the waiting commands, as far as there is room.
     fn ask_for_data(&mut self) {
         while let Some(&cid) = self.waiting.front() {
             let Some(receiving) = self.receiving.get_mut(&cid) else {
@@ -513,7 +514,7 @@ impl<T, W: Wire> Commands<T, W> {
         }
     }
 
-    /// Whether a command may stand where it does in the order of fused halves.
+    /// Pairs up fused commands. Returns `false` for a second half without a first, and fails a first half without a second.
     fn pair_up(&mut self, cid: u16, fuse: Fuse) -> bool {
         let first = self.fused.open.take();
         match (first, fuse) {
@@ -534,7 +535,7 @@ impl<T, W: Wire> Commands<T, W> {
         }
     }
 
-    /// Keeps one half of a fused pair until the other has its data too, and yields both then.
+    /// Keeps one half of a fused pair until the other half has its data too, and then returns the pair as one request.
     fn accept_half(&mut self, request: Request<T>) -> Option<Request<T>> {
         let cid = request.cid();
         let mut pairs = self.fused.pairs.iter();
@@ -552,13 +553,13 @@ impl<T, W: Wire> Commands<T, W> {
         Some(request)
     }
 
-    /// Completes a command with an error instead of yielding it.
+    /// Completes a command with an error instead of returning it to the caller.
     fn refuse(&mut self, cid: u16, status: Status) -> Option<Request<T>> {
         self.fail(cid, status);
         None
     }
 
-    /// Completes a command that was not yielded, and its other half if it is one.
+    /// Fails a command that was not returned to the caller, and also the other half if the command is fused.
     fn fail(&mut self, cid: u16, status: Status) {
         self.forget(cid);
         self.complete(cid, status);
@@ -581,15 +582,15 @@ impl<T, W: Wire> Commands<T, W> {
         }
     }
 
-    /// Drops what is kept of a command. Data that was asked for goes on being expected by nobody, which ends a
-    /// TCP connection when it comes; only a fused pair whose half failed can meet that.
+    /// Drops the state of a command. If its data was already requested, that data arrives unexpectedly, which ends a TCP
+    /// connection. This can happen only to a fused pair of which one half has failed.
     fn forget(&mut self, cid: u16) {
         self.fused.ready.remove(&cid);
         self.stop_receiving(cid);
     }
 
     fn stop_receiving(&mut self, cid: u16) -> Option<Request<T>> {
-        // The next command of this identifier waits for itself.
+        // Remove the stale entry, so that a later command with this identifier gets its own position in the queue.
         self.waiting.retain(|&waiting| waiting != cid);
         let receiving = self.receiving.remove(&cid)?;
         if receiving.asked {
@@ -622,7 +623,7 @@ impl<T, W: Wire> Commands<T, W> {
     }
 }
 
-/// The command's data where it is in the capsule; `None` where the transport moves it or there is none.
+/// Returns the command's in-capsule data. Returns `None` if the transport moves the data, or if there is no data.
 fn in_capsule(pointer: DataPointer, mut data: Bytes) -> Result<Option<Bytes>, Status> {
     match pointer {
         DataPointer::Transport { .. } => Ok(None),

@@ -1,4 +1,4 @@
-//! A device under reservations: check and submission are one step, and what is in execution is known by host.
+//! A device under reservations. It checks and submits a command in one step, and counts each host's commands in execution.
 //!
 //! ```text
 //! command path: admit(host) ── data arrives ── Admission::write ─┐
@@ -6,14 +6,14 @@
 //! local caller: local(host) ───────────────── BlockDevice::write ─┘
 //! ```
 //!
-//! Between the check and the device's method nothing is awaited, so no preempt can come between them. On its own thread a
-//! preempt takes effect before anything is awaited: from that instant the victim's commands are refused, those that were
-//! admitted earlier and still wait for their data too. Other threads that have [joined](ReservedNamespace::join) do the same
-//! when they learn of it. Preempt and Abort completes when all have, and nothing that any of them submitted before is left
-//! in the device.
+//! Nothing is awaited between the check and the call of the device, so no preempt can come between them. On its own thread,
+//! a preempt takes effect before anything is awaited. From that instant the victim's commands are refused, including those
+//! that were admitted earlier and still wait for their data. Other threads that have [joined](ReservedNamespace::join) do
+//! the same when they learn of the preempt. Preempt and Abort completes when every thread has applied it, and no command
+//! that any thread submitted for the victim is left in the device.
 //!
-//! A caller may drop a future; the I/O goes on (block contract, point 3), so the namespace keeps such futures and
-//! still counts them.
+//! If a caller drops a future, the I/O continues (block contract, point 3). So the namespace keeps such futures as orphans,
+//! and still counts them.
 //!
 //! NVM Express Base Specification 2.0, "Preempting a Reservation or Registration".
 
@@ -43,13 +43,13 @@ use super::shared::{SharedReservations, Stage};
 use super::table::{Access, Effects, Notice, Refused, ReservationTable};
 use crate::metrics;
 
-/// Hosts remembered before those with nothing in execution are forgotten.
+/// The number of tracked hosts at which the idle hosts are forgotten.
 const HOSTS_MAX: usize = 1024;
 
 /// Why a reservation command failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReservationError {
-    /// By the rules; nothing has changed.
+    /// The rules of NVMe reservations refuse the command. Nothing has changed.
     #[error(transparent)]
     Refused(#[from] Refused),
     /// The change is in force but could not be made to survive power loss.
@@ -57,14 +57,15 @@ pub enum ReservationError {
     NotPersisted(Arc<str>),
 }
 
-/// A namespace with reservations. A cheap handle; clones are the same namespace.
+/// A namespace with reservations. Cloning is cheap, and clones refer to the same namespace.
 #[derive(Clone)]
 pub struct ReservedNamespace(Rc<Inner>);
 
 struct Inner {
     device: Device,
     shared: Arc<SharedReservations>,
-    /// This thread's copy of the table: its index, its contents, its version, and the version that it has drained.
+    /// The index of this thread's copy of the table. `applied` is the copy's version, and `drained` is the last version up
+    /// to which all aborted commands have left the device.
     copy: usize,
     table: RefCell<ReservationTable>,
     applied: Cell<u64>,
@@ -82,14 +83,14 @@ impl Drop for Inner {
     }
 }
 
-/// What one host has in the device.
+/// The counts of the operations that one host has in the device.
 struct Execution {
     progress: Arc<Progress>,
-    /// Counts Preempt and Aborts against the host.
+    /// The number of Preempt and Aborts against the host.
     generation: Cell<u64>,
-    /// Submitted in this generation.
+    /// The operations in flight that were submitted in this generation.
     current: Cell<u32>,
-    /// Submitted in an earlier one.
+    /// The operations in flight that were submitted in an earlier generation.
     older: Cell<u32>,
 }
 
@@ -104,7 +105,7 @@ impl Execution {
     }
 }
 
-/// Something that a drain waits for has changed, or an orphan can go on.
+/// Notified when a count that a drain waits for has changed, or when an orphan can make progress.
 #[derive(Default)]
 struct Progress(Notify);
 
@@ -114,7 +115,7 @@ impl Wake for Progress {
     }
 }
 
-/// Futures that their callers have dropped, whose I/O goes on. Whoever polls them does it for all who wait.
+/// The futures that callers have dropped while their I/O continues. Any task that polls them does so for all waiters.
 struct Orphans {
     incoming: RefCell<Vec<LocalBoxFuture<'static, ()>>>,
     polled: Cell<FuturesUnordered<LocalBoxFuture<'static, ()>>>,
@@ -122,12 +123,12 @@ struct Orphans {
 }
 
 impl ReservedNamespace {
-    /// `device` under the reservations that `file` holds; without a file nothing persists and hosts are told so.
-    /// `uuid` is the namespace's, which the file has to carry.
+    /// Puts `device` under the reservations that `file` holds. Without a file, reservations do not persist, and hosts are
+    /// told so. `uuid` is the namespace's UUID, which the file has to contain.
     ///
     /// # Errors
-    /// [`ReservationFileError`] for a file that cannot be read or believed. The caller decides: serving the drive
-    /// without its table would let fenced hosts write again.
+    /// [`ReservationFileError`] for a file that cannot be read or is invalid. The caller decides what to do: serving the
+    /// drive without its table would let fenced hosts write again.
     pub fn open(device: Device, uuid: [u8; 16], file: Option<PathBuf>) -> Result<Self, ReservationFileError> {
         Ok(Self::join(device, SharedReservations::open(uuid, file)?))
     }
@@ -138,8 +139,9 @@ impl ReservedNamespace {
         Arc::clone(&self.0.shared)
     }
 
-    /// The same namespace on another thread, which reaches the medium through `device`. From now on reservation commands
-    /// complete only while [`Self::finish_dropped`] runs on every thread, and fail once a thread has dropped its namespace.
+    /// Opens the same namespace on another thread, which reaches the medium through `device`. From now on, reservation
+    /// commands complete only while [`Self::finish_dropped`] runs on every thread, and fail once a thread has dropped its
+    /// namespace.
     #[must_use]
     pub fn join(device: Device, shared: Arc<SharedReservations>) -> Self {
         let orphans = Rc::new(Orphans::new());
@@ -157,13 +159,13 @@ impl ReservedNamespace {
         }))
     }
 
-    /// Size and properties of the device.
+    /// Returns the size and properties of the device.
     #[must_use]
     pub fn info(&self) -> DeviceInfo {
         self.0.device.info()
     }
 
-    /// The UUID given to [`Self::open`].
+    /// Returns the UUID that was given to [`Self::open`].
     #[must_use]
     pub fn uuid(&self) -> [u8; 16] {
         self.0.shared.uuid
@@ -175,9 +177,9 @@ impl ReservedNamespace {
         self.0.shared.can_persist()
     }
 
-    /// Declares that each host reaches this namespace over one path. A Connect to its subsystem then ends the host's
-    /// former association, and completes only when that one's writes have left the device. Call it before the
-    /// namespace is presented.
+    /// Declares that each host reaches this namespace over one path. A Connect to its subsystem then ends the host's former
+    /// association, and completes only when that association's writes have left the device. Call this before the namespace
+    /// is presented.
     pub fn set_single_path(&self) {
         self.0.shared.is_single_path.store(true, Relaxed);
     }
@@ -186,7 +188,7 @@ impl ReservedNamespace {
         self.0.shared.is_single_path.load(Relaxed)
     }
 
-    /// The namespace as `host` has it.
+    /// Returns the handle through which `host` uses the namespace.
     #[must_use]
     pub fn of_host(&self, host: HostId) -> HostNamespace {
         HostNamespace(Rc::new(OfHost {
@@ -196,24 +198,24 @@ impl ReservedNamespace {
         }))
     }
 
-    /// The namespace as a device of `host`, with no socket: every operation passes the same check.
+    /// Returns a device for `host` that needs no socket. Every operation passes the same check as that of a remote host.
     #[must_use]
     pub fn local(&self, host: HostId) -> Device {
         Rc::new(self.of_host(host))
     }
 
-    /// Calls `subscriber` for every notice, until it answers `false`.
+    /// Calls `subscriber` for every notice, until it returns `false`.
     pub fn subscribe(&self, subscriber: impl Fn(Notice) -> bool + 'static) {
         self.0.subscribers.borrow_mut().push(Box::new(subscriber));
     }
 
-    /// Reservation Report.
+    /// Executes Reservation Report.
     #[must_use]
     pub fn report(&self) -> ReservationStatus {
         self.0.shared.read(ReservationTable::status)
     }
 
-    /// Reservation Register. Durable, if the table persists, when it returns.
+    /// Executes Reservation Register. If the table persists, the change is durable when this returns.
     ///
     /// # Errors
     /// [`ReservationError`].
@@ -261,13 +263,13 @@ impl ReservedNamespace {
             .await
     }
 
-    /// Reservation Acquire, action Preempt and Abort: when it returns, no command of a preempted host is in
-    /// execution or will ever be.
+    /// Reservation Acquire, action Preempt and Abort: when this returns, no command of a preempted host is in execution, and
+    /// none that was admitted earlier will start.
     ///
     /// # Errors
-    /// [`ReservationError`]. [`ReservationError::NotPersisted`] is reported after the wait: the victim is out now and
-    /// might be back after power loss. A conflict is reported only when [`Self::settle_preempted`] has: whoever asks
-    /// takes "nobody has this key" for "fenced".
+    /// [`ReservationError`]. [`ReservationError::NotPersisted`] is reported after the wait: the victim is fenced now, but
+    /// might be registered again after a power loss. A conflict is reported only after [`Self::settle_preempted`] has
+    /// succeeded, because the caller concludes from "no host has this key" that the victim is fenced.
     pub async fn preempt_and_abort(
         &self,
         host: HostId,
@@ -284,8 +286,8 @@ impl ReservedNamespace {
         };
         let victims = Vec::from_iter(victims.into_iter().map(|victim| self.execution(victim)));
         let persisted = self.0.shared.persist().await;
-        // Even when it could not be persisted: the victims' commands are doomed either way, and whoever hears of
-        // the error must not find them still running.
+        // Drain even if the change could not be persisted. The victims' commands are aborted either way, and a caller that
+        // gets the error must not find them still in execution.
         self.drain(&victims).await;
         self.drain_others(version).await.and(persisted)
     }
@@ -311,7 +313,7 @@ impl ReservedNamespace {
         self.apply(|table| table.clear(host, current_key)).await
     }
 
-    /// Feature Reservation Persistence.
+    /// Sets the feature Reservation Persistence.
     ///
     /// # Errors
     /// [`ReservationError`].
@@ -326,7 +328,7 @@ impl ReservedNamespace {
         .await
     }
 
-    /// Changes the table in memory at once, and waits until that is stored and all threads have it.
+    /// Changes the table in memory at once, and waits until the change is stored and all threads have applied it.
     async fn apply(
         &self,
         change: impl FnOnce(&mut ReservationTable) -> Result<Effects, Refused>,
@@ -353,7 +355,7 @@ impl ReservedNamespace {
         changed
     }
 
-    /// Applies the changes that any thread has made, and tells the others how far this one is.
+    /// Applies the changes that any thread has made, and reports this thread's progress to the other threads.
     fn catch_up(&self) {
         let this = &*self.0;
         if let Some((version, table, news)) = this.shared.take_news(this.copy, this.applied.get()) {
@@ -385,7 +387,7 @@ impl ReservedNamespace {
     }
 
     fn notify(&self, notice: Notice) {
-        // Taken out while it is called: a subscriber may look at this namespace.
+        // The list is taken out during the calls, because a subscriber may access this namespace.
         let mut subscribers = self.0.subscribers.take();
         subscribers.retain(|subscriber| subscriber(notice));
         let mut current = self.0.subscribers.borrow_mut();
@@ -399,26 +401,27 @@ impl ReservedNamespace {
             return Rc::clone(execution);
         }
         if hosts.len() >= HOSTS_MAX {
-            // Nobody else holds it: no association, no admission, nothing in execution.
+            // An entry without other references has no association, no admitted command and nothing in execution.
             hosts.retain(|_, execution| Rc::strong_count(execution) > 1);
         }
         let new = || Rc::new(Execution::new(&self.0.orphans.progress));
         Rc::clone(hosts.entry(host).or_insert_with(new))
     }
 
-    /// Finishes what any Preempt and Abort so far was meant to do: nothing of its victims is left in the device, and
-    /// they stay out after power loss. Another one's may still wait for either, or may have failed to store the table.
+    /// Finishes the work of every Preempt and Abort so far: no command of a victim is left in the device, and the victims
+    /// stay fenced after a power loss. Another caller's Preempt and Abort may still wait for either, or may have failed to
+    /// store the table.
     ///
     /// # Errors
-    /// [`ReservationError::NotPersisted`]: the victims might be back.
+    /// [`ReservationError::NotPersisted`]: the victims might be registered again after a power loss.
     pub async fn settle_preempted(&self) -> Result<(), ReservationError> {
         self.drain_all_threads().await?;
         self.0.shared.persist().await
     }
 
-    /// Waits until nothing that any Preempt and Abort so far was meant to end is in the device.
+    /// Waits until the device has no command left that any Preempt and Abort so far has aborted.
     pub async fn drain_preempted(&self) {
-        // It fails only for a namespace that is being closed.
+        // This fails only for a namespace that is being closed.
         let _ = self.drain_all_threads().await;
     }
 
@@ -437,7 +440,7 @@ impl ReservedNamespace {
         self.drain_others(version).await
     }
 
-    /// Waits until nothing submitted in an earlier generation is in the device.
+    /// Waits until the device has no operation left that `victims` submitted in an earlier generation.
     async fn drain(&self, victims: &[Rc<Execution>]) {
         let orphans = &self.0.orphans;
         loop {
@@ -452,9 +455,9 @@ impl ReservedNamespace {
         }
     }
 
-    /// Takes the answers to I/O whose callers are gone, and with them the memory that they hold. It goes on until the
-    /// namespace is dropped; without it they are taken by the next Preempt and Abort. It also applies the reservation
-    /// commands of other threads.
+    /// Returns a task that collects the results of I/O whose futures were dropped, and so frees their memory. Without this
+    /// task, the next Preempt and Abort collects them. The task also applies the reservation commands of other threads, and
+    /// runs until the namespace is dropped.
     pub fn finish_dropped(&self) -> impl Future<Output = ()> + use<> {
         let progress = Arc::clone(&self.0.orphans.progress);
         let (orphans, namespace) = (Rc::downgrade(&self.0.orphans), Rc::downgrade(&self.0));
@@ -490,7 +493,7 @@ impl Orphans {
         self.progress.0.notify_waiters();
     }
 
-    /// Polls what was dropped. Nothing is borrowed while a future runs: it may drop another one.
+    /// Polls the dropped futures. No borrow is held while a future runs, because it may drop another future.
     fn poll(&self) {
         let waker = Waker::from(Arc::clone(&self.progress));
         let mut context = Context::from_waker(&waker);
@@ -512,7 +515,7 @@ impl Drop for Orphans {
     }
 }
 
-/// A namespace as one host has it. A cheap handle, which is looked up once and admits many commands.
+/// One host's handle to a namespace. It is cheap to clone, is looked up once, and admits many commands.
 #[derive(Clone)]
 pub struct HostNamespace(Rc<OfHost>);
 
@@ -523,27 +526,27 @@ struct OfHost {
 }
 
 impl HostNamespace {
-    /// The namespace, and the host.
+    /// Returns the namespace and the host.
     #[must_use]
     pub fn parts(&self) -> (&ReservedNamespace, HostId) {
         (&self.0.namespace, self.0.host)
     }
 
-    /// Admits one command: a later Preempt and Abort against the host ends it, even if the host has registered again by
-    /// the time its data arrives.
+    /// Admits one command. A later Preempt and Abort against the host ends the command, even if the host has registered
+    /// again by the time the command's data arrives.
     #[must_use]
     pub fn admit(&self) -> Admission {
         self.admitted_in(self.generation())
     }
 
-    /// How many Preempt and Aborts there have been against the host: what makes a command one of those that a later one
-    /// ends.
+    /// Returns the number of Preempt and Aborts against the host so far. A command is aborted if this number has changed
+    /// since its admission.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.0.execution.generation.get()
     }
 
-    /// A command that was admitted when this was the generation.
+    /// Returns the admission of a command that was admitted in `generation`.
     #[must_use]
     pub fn admitted_in(&self, generation: u64) -> Admission {
         Admission {
@@ -553,8 +556,8 @@ impl HostNamespace {
     }
 }
 
-/// A command that was admitted, before or while it is executed. Every operation passes the check when it is
-/// submitted.
+/// A command that was admitted, before or during its execution. Each of its operations is checked against the reservations
+/// when it is submitted.
 #[derive(Clone)]
 pub struct Admission {
     host: HostNamespace,
@@ -568,7 +571,7 @@ impl Admission {
         self.host.generation() != self.generation
     }
 
-    /// Whether the command may touch the blocks now.
+    /// Whether the command may access the blocks now.
     fn is_allowed(&self, access: Access) -> bool {
         let OfHost { namespace, host, .. } = &*self.host.0;
         planted(Bug::WritesUnchecked)
@@ -584,7 +587,7 @@ impl Admission {
             namespace, execution, ..
         } = &*self.host.0;
         let io = start(&namespace.0.device);
-        // What is over by now was in execution for no time in which anybody could have preempted it.
+        // An operation that has already completed need not be counted, because no preempt can find it in execution.
         if io.is_ready() {
             return io;
         }
@@ -627,7 +630,7 @@ impl Admission {
     }
 }
 
-/// One operation in the device; gone when its I/O is.
+/// Counts one operation as in the device. It is dropped when the I/O has completed.
 struct InExecution {
     execution: Rc<Execution>,
     generation: u64,
@@ -647,7 +650,7 @@ impl Drop for InExecution {
     }
 }
 
-/// An operation that stays counted when its caller drops it.
+/// The future of an operation, which stays counted if its caller drops the future.
 struct Tracked<T: 'static> {
     io: Option<(Io<T>, InExecution)>,
     orphans: Rc<Orphans>,
@@ -676,7 +679,7 @@ impl<T: 'static> Drop for Tracked<T> {
     }
 }
 
-/// [`ReservedNamespace::local`].
+/// The device that [`ReservedNamespace::local`] returns.
 impl BlockDevice for HostNamespace {
     fn info(&self) -> DeviceInfo {
         self.0.namespace.info()

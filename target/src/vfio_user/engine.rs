@@ -1,10 +1,11 @@
-//! The queues of one controller at work: commands taken from guest memory, executed, and completed there.
+//! Runs the queues of a guest's controller: fetches commands from guest memory, executes them, and posts their completions.
+//! A *life* of the controller lasts from its enabling to the next reset.
 //!
-//! Doorbells come in two ways: written to a register, which the client passes on, or into guest memory (Doorbell Buffer
-//! Config), where this side looks while it is awake, and says where it stopped looking before it sleeps.
+//! The guest writes a doorbell either to a register, which the vfio-user client passes on, or into guest memory (Doorbell
+//! Buffer Config). The engine polls that memory while it is awake, and writes the event indices before it sleeps.
 //!
-//! Guest memory that is gone is no reason to fail at once: see [`GuestMemory::settled_at`]. Until then whatever met a
-//! fault waits; after it a command fails, and a queue that cannot be reached is fatal for the controller.
+//! A fault in guest memory may be temporary while the client rearranges its mappings: see [`GuestMemory::settled_at`]. Until
+//! that time, an access that faults waits. Afterwards a command fails, and an unreachable queue is fatal for the controller.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -39,26 +40,26 @@ mod image;
 use again::{Again, is_passing};
 pub(super) use image::EngineImage;
 
-/// Commands taken from one queue in one turn, so that other queues have theirs.
+/// Most commands fetched from one queue in one iteration, so that the other queues are served too.
 const COMMANDS_PER_TURN: u32 = 64;
 
-/// Data of commands in execution beyond which no more are taken. As much as on a connection of NVMe/TCP.
+/// Limit on the data of commands in execution, beyond which no I/O command is fetched. NVMe/TCP has the same limit.
 const EXECUTING_BYTES_MAX: u64 = 8 << 20;
 
-/// Of a write's data one part in so many counts. It may wait for space or drives, and what is behind it, a read or the TRIM
-/// that makes space, must not.
+/// A write's data is divided by this number before it counts against the limit. A write may wait for space or drives, and
+/// must not block a read, or the TRIM that makes space.
 const WRITES_COUNT: u64 = 8;
 
-/// A command in execution: whose it is, and where its answer goes.
+/// Identifies the life and the queue of a command in execution, and the guest memory that receives its data.
 struct Ticket {
     life: u64,
     sqid: u16,
     segments: Segments,
-    /// Counted against [`EXECUTING_BYTES_MAX`].
+    /// The bytes that count against [`EXECUTING_BYTES_MAX`].
     bytes: u64,
 }
 
-/// A command that is done.
+/// A command that has finished executing.
 struct Done {
     ticket: Ticket,
     finished: Finished,
@@ -67,8 +68,8 @@ struct Done {
 /// A command in execution.
 struct Execution {
     done: PooledFuture<Done>,
-    /// Of a read: counted against [`EXECUTING_BYTES_MAX`]. Nothing changes by it, and nobody waits for it in the next
-    /// life.
+    /// For a read, the bytes that count against [`EXECUTING_BYTES_MAX`]. A read changes nothing, so a reset drops it instead
+    /// of waiting for it.
     read_bytes: Option<u64>,
 }
 
@@ -80,48 +81,48 @@ impl Future for Execution {
     }
 }
 
-/// What became of the command at a queue's head.
+/// The result of fetching the command at a queue's head.
 enum Taken {
-    /// It is on its way, or done.
+    /// The command has started or completed.
     Yes,
-    /// It stays where it is, for memory that may come back.
+    /// The command stays in the queue, because its memory is missing and may come back.
     NotYet,
 }
 
-/// Where doorbells and event indices are in guest memory.
+/// The guest addresses of the shadow doorbells and of the event indices.
 #[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
 struct Shadow {
     doorbells: u64,
     events: u64,
 }
 
-/// See the module.
+/// The queues of one controller in a guest. See the module.
 pub(super) struct Engine {
     controller: Rc<Controller>,
-    /// The highest QID that there can be.
+    /// The highest possible QID.
     io_queues: u16,
-    /// By QID, up to the highest that there was; the admin queue is 0.
+    /// The queues by QID, up to the highest QID that was ever used. The admin queue is 0.
     submission: Vec<Option<SubmissionQueue>>,
     completion: Vec<Option<CompletionQueue>>,
     shadow: Option<Shadow>,
-    /// Doorbells that the client maps. Then there is no shadow.
+    /// Doorbell registers that the client has mapped into the guest. If they are set, there are no shadow doorbells.
     mapped: Option<DoorbellPage>,
     running: RunningSet<Execution>,
-    /// Done, and not answered: the guest's memory may come back.
+    /// Finished commands whose completions wait for guest memory that may come back.
     stalled: VecDeque<Done>,
-    /// Doorbells may be in memory. Not where a line interrupts: it stays up until the host's taking of completions is
-    /// heard of.
+    /// Whether shadow doorbells are allowed. They are not with a pin-based interrupt, whose line stays asserted until the
+    /// engine learns that the host has consumed the completions.
     allows_shadow: bool,
-    /// Changes with every reset; shared with commands that are tried again.
+    /// The number of the current life, which changes with every reset. Commands that are being retried share it.
     life: Rc<Cell<u64>>,
     executing_bytes: u64,
-    /// Commands of the turn under way that were answered at once.
+    /// The commands of the current iteration that completed at once.
     tally: Tally,
-    /// No more commands are taken.
+    /// Whether the engine has stopped fetching commands.
     stopped: bool,
-    /// None are taken for now, without the host knowing.
+    /// Whether fetching is paused, which the host is not told.
     pub(super) paused: bool,
-    /// Something met a fault that may pass.
+    /// When to retry after a memory fault that may be temporary.
     retry_at: Option<Instant>,
 }
 
@@ -153,7 +154,7 @@ impl Engine {
         self.completion.resize_with(queues, || None);
     }
 
-    /// Begins a life with its admin queues.
+    /// Begins a life of the controller, with these admin queues.
     pub(super) fn begin(&mut self, submission: SubmissionQueue, mut completion: CompletionQueue) {
         completion.submission_queues = 1;
         self.submission[0] = Some(submission);
@@ -163,7 +164,7 @@ impl Engine {
         self.stopped = false;
     }
 
-    /// Ends a life: queues and reads are forgotten, and the answers of what else is in execution will be.
+    /// Ends a life: drops the queues and the reads. Other commands continue, but their completions are discarded.
     pub(super) fn end(&mut self) {
         self.life.set(self.life.get() + 1);
         self.running.drop_unless(|execution| {
@@ -187,22 +188,22 @@ impl Engine {
         self.retry_at = None;
     }
 
-    /// Takes no more commands.
+    /// Stops fetching commands.
     pub(super) fn stop(&mut self) {
         self.stopped = true;
     }
 
-    /// Whether no more commands are taken.
+    /// Whether the engine has stopped fetching commands.
     pub(super) fn is_stopped(&self) -> bool {
         self.stopped
     }
 
-    /// Says whether a host may have its doorbells in memory.
+    /// Sets whether a host may use shadow doorbells.
     pub(super) fn allow_shadow(&mut self, allowed: bool) {
         self.allows_shadow = allowed;
     }
 
-    /// Whether nothing is in execution, of whichever life.
+    /// Whether no command of any life is in execution, or waits to post its completion.
     pub(super) fn is_idle(&self) -> bool {
         self.running.is_empty() && self.stalled.is_empty()
     }
@@ -211,7 +212,7 @@ impl Engine {
         self.running.len()
     }
 
-    /// Waits for the next command to be done, whatever its answer; `false` if there is none.
+    /// Waits for the next command to finish, and discards its result. Returns `false` if no command is in execution.
     pub(super) async fn next_done(&mut self) -> bool {
         self.running.next().await.is_some()
     }
@@ -220,10 +221,10 @@ impl Engine {
         self.retry_at
     }
 
-    // Turns.
+    // Polling.
 
-    /// Answers what the device has done. Without `memory`, which a host may take back, answers wait until there is some
-    /// again.
+    /// Posts the completions of the commands that the device has finished. `memory` is `None` while the controller may not
+    /// access guest memory, and the completions then wait.
     pub(super) fn poll_running(
         &mut self,
         cx: &mut Context<'_>,
@@ -242,7 +243,7 @@ impl Engine {
         progress
     }
 
-    /// Takes commands and tells events.
+    /// Retries stalled completions, fetches commands, and reports asynchronous events. Returns whether it made progress.
     pub(super) fn poll_queues(&mut self, memory: &GuestMemory, now: Instant) -> bool {
         let mut progress = false;
         if self.retry_at.is_some_and(|at| at <= now) {
@@ -264,7 +265,7 @@ impl Engine {
 
     fn take_commands(&mut self, sqid: u16, memory: &GuestMemory, now: Instant) -> bool {
         let mut taken = 0;
-        // The admin queue's commands hold no data, and are what a host asks when the others take long.
+        // The admin queue has no limit: its commands hold no data, and a host sends them when its I/O commands take long.
         while taken < COMMANDS_PER_TURN
             && !(self.stopped || self.paused)
             && (sqid == 0 || self.executing_bytes <= EXECUTING_BYTES_MAX)
@@ -305,7 +306,7 @@ impl Engine {
         taken > 0
     }
 
-    /// Takes one command, whose completion has a place.
+    /// Starts or refuses one command. Its completion queue must have room for the completion.
     fn take(&mut self, sqid: u16, sqe: Sqe, memory: &GuestMemory, now: Instant) -> Taken {
         let admitted = (sqid > 0).then(|| self.controller.admit(&sqe)).flatten();
         let bytes = if sqid == 0 {
@@ -340,7 +341,7 @@ impl Engine {
                 );
                 Status::DATA_TRANSFER_ERROR.dnr()
             }
-            // The admin commands that the model does not know are tried by those who do.
+            // `admin_bytes` does not know every admin opcode, so let the admin command handlers decide.
             Err(Refusal::Status(status)) if sqid == 0 && status.code() == Status::INVALID_OPCODE => {
                 self.reserve(sqid);
                 self.start(sqid, request, Segments::default(), memory, now);
@@ -403,7 +404,7 @@ impl Engine {
         }
     }
 
-    /// Fails the first half of a fused pair whose second did not follow.
+    /// Fails the first half of a fused pair whose second half did not follow.
     fn break_pair(&mut self, sqid: u16, memory: &GuestMemory, now: Instant) {
         let first = self.submission[usize::from(sqid)]
             .as_mut()
@@ -471,7 +472,7 @@ impl Engine {
 
     // Completions.
 
-    /// Answers a command that is done, if its life is not over.
+    /// Posts the data and the completion of a finished command, unless the controller was reset since the command started.
     fn finish(&mut self, mut done: Done, memory: &GuestMemory, now: Instant) {
         let Ticket {
             life, sqid, bytes, ..
@@ -543,7 +544,7 @@ impl Engine {
         self.answer(sqid, request.complete(status), Segments::default(), memory, now);
     }
 
-    /// Answers a command that never was with a device.
+    /// Posts the completion of a command that never reached a device.
     fn answer(
         &mut self,
         sqid: u16,
@@ -564,7 +565,7 @@ impl Engine {
     }
 
     fn post(&mut self, sqid: u16, completion: &Completion, memory: &GuestMemory) -> Result<(), Fault> {
-        // Of a queue that is gone, nobody waits for an answer.
+        // No host waits for a completion from a queue that was deleted.
         let Some(queue) = &self.submission[usize::from(sqid)] else {
             return Ok(());
         };
@@ -620,7 +621,7 @@ impl Engine {
         }
     }
 
-    /// Whether the host has completions to take from a queue that interrupts.
+    /// Whether a completion queue with interrupts has completions that the host has not consumed.
     pub(super) fn has_untaken(&self) -> bool {
         let mut queues = self.completion.iter().flatten();
         queues.any(|queue| queue.vector.is_some() && queue.used() > 0)
@@ -630,11 +631,11 @@ impl Engine {
 
     fn wait_for_memory(&mut self, memory: &GuestMemory, now: Instant) {
         let settled = memory.settled_at().unwrap_or(now);
-        // Looked at again when it has settled, and at every map that comes.
+        // The access is retried when the mappings have settled, and whenever the client adds a mapping.
         self.retry_at = Some(settled.max(now));
     }
 
-    /// A queue's own memory is not there.
+    /// Handles a fault in the memory of a queue itself.
     fn queue_fault(&mut self, fault: Fault, memory: &GuestMemory, now: Instant) {
         if may_settle(memory, now) {
             self.wait_for_memory(memory, now);
@@ -648,7 +649,7 @@ impl Engine {
     }
 }
 
-/// Whether a fault may pass.
+/// Whether a memory fault may be temporary, because the client may still be rearranging its mappings.
 fn may_settle(memory: &GuestMemory, now: Instant) -> bool {
     memory.settled_at().is_some_and(|settled| now < settled)
 }
