@@ -46,7 +46,7 @@ pub fn format_count(count: impl TryInto<u64>, noun: &str) -> String {
     }
 }
 
-/// Returns this machine's clock in seconds since 1970, the unit of all times in the cluster's state.
+/// Returns the seconds since 1970: the cluster time if this process has learned it, and otherwise this machine's clock.
 #[must_use]
 pub fn unix_now() -> u64 {
     weft_security::unix_now()

@@ -9,8 +9,8 @@
 //!
 //! # The contract
 //!
-//! 1. **One thread.** A handle belongs to one `current_thread` runtime; futures are not `Send`. Nothing on
-//!    the data path takes a lock.
+//! 1. **One thread.** A handle belongs to one `current_thread` runtime; futures are not `Send`. Only
+//!    zoned drives and jobs share locks with other threads.
 //! 2. **Buffers are counted.** Writes take [`Bytes`], scattered, and a device clones those that it keeps; reads
 //!    return `Bytes`, which may be lent from where the data lives (memory, a receive buffer) without a copy. The
 //!    kernel or a peer may hold a buffer after its future is dropped, so no plain slice could be sound.

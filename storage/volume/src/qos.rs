@@ -35,7 +35,7 @@ pub struct Limits {
     pub bytes_per_second: u64,
     /// For how long unused allowance is saved.
     pub burst: Duration,
-    /// Its share beside other busy volumes of the same owner.
+    /// Its share beside other busy volumes of the same data thread.
     pub weight: u32,
 }
 

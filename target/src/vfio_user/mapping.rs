@@ -1,5 +1,5 @@
-//! A mapping of guest memory: the only `unsafe` of this transport. For either side: a client that measures has the same
-//! memory.
+//! A mapping of guest memory, which needs `unsafe`. The target uses it, and so does the client that benchmarks the
+//! target.
 //!
 //! Guest memory is shared with a guest that changes it at any time, from another process. So no reference into it is
 //! ever made: bytes are copied out, or in, by raw pointers, and what was copied is what is checked and used. Words
