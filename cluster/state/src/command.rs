@@ -1,8 +1,8 @@
-//! What can happen to the cluster: one enum of commands, one of replies, one of refusals.
+//! The commands that change the cluster state, their replies, and the reasons for refusing them.
 //!
-//! A command carries every identity and random number it needs; identifiers that count are assigned when it is
-//! applied. Each is safe to repeat with the same content: where the first attempt has done its work, the answer is
-//! the same again (a lost answer is the normal case, not the exception).
+//! A command carries every identity and random number that it needs. Sequential IDs are assigned when the command is
+//! applied. Lost replies are normal, so every command is safe to repeat with the same content: if the first attempt took
+//! effect, the repetition gets the same reply.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,10 +29,10 @@ use super::scrub::ScrubProgress;
 
 pub use super::drives::commands::DriveCommand;
 
-/// Everything that changes the state.
+/// A change of the cluster state, as the Raft log stores it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Begins the cluster. Once. Identifiers and keys are drawn by the proposer.
+    /// Initialises the cluster, once. The proposer draws the identifiers and keys.
     Init(Cluster),
     /// Changes the settings.
     SetSettings(Settings),
@@ -40,23 +40,23 @@ pub enum Command {
     AddNode(NewNode),
     /// Changes a server's addresses or rack.
     UpdateNode {
-        /// Which.
+        /// The node to change.
         node: NodeId,
-        /// Name, rack and addresses as they shall be.
+        /// The new name, rack and addresses.
         update: NewNode,
     },
-    /// Forgets a server. Refused while it has drives in use or owns volumes.
+    /// Removes a node. Refused while the node has drives in use or owns volumes.
     RemoveNode {
-        /// Which.
+        /// The node to remove.
         node: NodeId,
     },
-    /// A new life of an agent; the node's previous one is dead. Replies [`Reply::Incarnation`].
+    /// Records a new run of an agent, and declares the node's previous incarnation dead. Replies [`Reply::Incarnation`].
     StartIncarnation {
-        /// Where.
+        /// The agent's node.
         node: NodeId,
-        /// Drawn by the agent.
+        /// The NVMe Host Identifier, drawn by the agent.
         host_id: HostId,
-        /// Drawn by the agent, never 0.
+        /// The reservation key, drawn by the agent. Never 0.
         key: u64,
         /// The highest level that the agent supports.
         #[serde(default)]
@@ -64,30 +64,30 @@ pub enum Command {
     },
     /// Declares an incarnation dead.
     MarkDead {
-        /// Which.
+        /// The incarnation that has died.
         incarnation: IncarnationId,
     },
     /// Adds a drive. Replies [`Reply::Drive`].
     AddDrive(NewDrive),
     /// Changes whether a drive serves.
     SetDriveState {
-        /// Which.
+        /// The drive to change.
         drive: DriveId,
-        /// As it shall be.
+        /// The new state.
         state: DriveState,
     },
-    /// `incarnation` has registered with these drives.
+    /// Records that `incarnation` has registered with these drives.
     RecordRegistrations {
-        /// Who.
+        /// The registrant.
         incarnation: IncarnationId,
-        /// Where.
+        /// The drives that have the registration.
         drives: BTreeSet<DriveId>,
     },
-    /// `incarnation` has been preempted on these drives, and nothing of it is in execution there.
+    /// Records that `incarnation` has been preempted on these drives, and that none of its commands is in execution there.
     RecordFenced {
-        /// Who.
+        /// The fenced incarnation.
         incarnation: IncarnationId,
-        /// Where.
+        /// The drives on which the fence is complete.
         drives: BTreeSet<DriveId>,
     },
     /// Adds a pool. Replies [`Reply::Pool`].
@@ -96,9 +96,9 @@ pub enum Command {
     CreateVolume(NewVolume),
     /// Makes a volume larger.
     ResizeVolume {
-        /// Which.
+        /// The volume to grow.
         volume: VolumeId,
-        /// Not below the present size.
+        /// The new size, which may not be below the present size.
         size_bytes: u64,
     },
     /// Gives a volume another name. Its NQN stays.
@@ -108,105 +108,105 @@ pub enum Command {
         /// A name that no other volume has.
         name: String,
     },
-    /// Begins to delete a volume; ends it too where nobody can be writing.
+    /// Starts to delete a volume. If no owner can be writing to the volume, the deletion also finishes at once.
     DeleteVolume {
-        /// Which.
+        /// The volume to delete.
         volume: VolumeId,
     },
-    /// Ends the deletion: the owner has stopped, or it is dead.
+    /// Finishes a deletion, after the owner has stopped or died.
     FinishDelete {
-        /// Which.
+        /// The volume that is being deleted.
         volume: VolumeId,
-        /// The last epoch.
+        /// The volume's last epoch.
         epoch: Epoch,
-        /// From an owner that has stopped: the chunks that a write of it may still reach. All others of its epoch are
-        /// settled. `None` from anybody who cannot know: then every chunk waits for the fencing of whoever wrote it.
+        /// The chunks in doubt, which a write of the stopped owner may still reach. No write can reach the other chunks of
+        /// its epoch. Other senders cannot know this and pass `None`: every chunk then waits until its writer is fenced.
         #[serde(default)]
         unsettled: Option<Vec<ChunkAddress>>,
     },
-    /// Serves a host.
+    /// Allows a host to use a volume.
     AllowHost {
-        /// Which volume.
+        /// The volume.
         volume: VolumeId,
         /// The host's NQN.
         host: Nqn,
     },
-    /// No longer serves a host.
+    /// Withdraws a host's access to a volume.
     DisallowHost {
-        /// Which volume.
+        /// The volume.
         volume: VolumeId,
         /// The host's NQN.
         host: Nqn,
     },
-    /// Says which nodes present a volume.
+    /// Sets which nodes present a volume to hosts.
     SetPresentation {
-        /// Which.
+        /// The volume.
         volume: VolumeId,
-        /// As it shall be.
+        /// The new presenting nodes.
         presentation: Presentation,
     },
     /// Adds a node to those that present a volume. Level 6.
     Present {
-        /// Which.
+        /// The volume.
         volume: VolumeId,
-        /// Where.
+        /// The additional node.
         node: NodeId,
     },
-    /// Grants bands where placement proposes. Replies [`Reply::Bands`].
+    /// Grants bands on the drives that placement proposes. Replies [`Reply::Bands`].
     GrantBands {
-        /// To whom.
+        /// The volume that gets the bands.
         volume: VolumeId,
-        /// The owner's.
+        /// The owner's epoch.
         epoch: Epoch,
-        /// Drawn by the owner: the same request is answered with the same bands.
+        /// The request ID, drawn by the owner. A repeated request gets the same bands.
         request: u64,
-        /// Host writes leave the pool's reserve alone.
+        /// What the bands are for. Bands for host writes may not use the pool's reserve.
         purpose: BandPurpose,
-        /// The pool that the bands are in.
+        /// The tier whose pool the bands are in.
         #[serde(default, skip_serializing_if = "Tier::is_capacity")]
         tier: Tier,
-        /// Of all chunks.
+        /// The size of every chunk of these bands.
         chunk_size: ChunkSize,
-        /// One band each.
+        /// One proposal for each band.
         proposals: Vec<BandProposal>,
     },
     /// Gives back bands that were never written.
     ReturnBands {
-        /// Whose.
+        /// The volume that has the bands.
         volume: VolumeId,
-        /// The owner's.
+        /// The owner's epoch.
         epoch: Epoch,
-        /// Which.
+        /// The bands to give back.
         bands: Vec<BandId>,
     },
     /// Grants a fresh chunk for an attempt to rebuild one column of a band. Replies [`Reply::Replacement`]. An earlier
-    /// attempt's chunk for the same column is given up.
+    /// attempt for the same column is aborted, and loses its chunk.
     GrantReplacement {
-        /// For which column.
+        /// The column to rebuild.
         request: ReplacementRequest,
-        /// Where placement proposes the chunk.
+        /// The drive that placement proposes for the chunk.
         drive: DriveId,
     },
-    /// Puts a rebuilt chunk in its column's place, by compare-and-swap on the band's version. Replies [`Reply::Band`].
+    /// Replaces a column's chunk with the rebuilt chunk, by compare-and-swap on the band's version. Replies [`Reply::Band`].
     InstallReplacement {
-        /// Whose band.
+        /// The volume of the band.
         volume: VolumeId,
-        /// The owner's.
+        /// The owner's epoch.
         epoch: Epoch,
-        /// As granted. Every write that was sent to its chunk has completed, durably, and no other will be sent.
+        /// The replacement as granted. Every write to its chunk has completed durably, and no further write will be sent.
         replacement: Replacement,
-        /// Whether every write that this owner sent to the chunk that is replaced has completed too.
+        /// Whether every write that this owner sent to the replaced chunk has completed too.
         settled: bool,
     },
-    /// Gives back the chunk of an attempt that ended without an installation.
+    /// Gives back the chunk of a rebuild attempt that ended without being installed.
     ReturnReplacement {
-        /// Whose band.
+        /// The volume of the band.
         volume: VolumeId,
-        /// The owner's.
+        /// The owner's epoch.
         epoch: Epoch,
-        /// As granted.
+        /// The replacement as granted.
         replacement: Replacement,
-        /// Whether every write that was sent to it has completed; otherwise it waits for the writer's fence.
+        /// Whether every write to the chunk has completed. If not, the chunk stays in quarantine until its writer is fenced.
         settled: bool,
     },
     /// Records a checkpoint and frees bands. Replies [`Reply::Root`].
@@ -214,53 +214,53 @@ pub enum Command {
         /// The checkpoint.
         update: RootUpdate,
     },
-    /// Gives volumes of a dead owner, or of nobody, to a live incarnation. Replies [`Reply::Takeovers`].
+    /// Gives volumes that have a dead owner, or none, to a live incarnation. Replies [`Reply::Takeovers`].
     BeginTakeover {
-        /// To.
+        /// The new owner's node.
         node: NodeId,
-        /// To.
+        /// The new owner's incarnation.
         incarnation: IncarnationId,
-        /// Each with the epoch that it is expected to be at.
+        /// The volumes, each with the epoch that it is expected to be at.
         volumes: Vec<(VolumeId, Epoch)>,
     },
-    /// Ends the recovered epoch and makes the new one serve. Replies [`Reply::Root`].
+    /// Ends the recovered epoch, and lets the new epoch serve. Replies [`Reply::Root`].
     FinishTakeover {
         /// The recovered root, under the new epoch.
         update: RootUpdate,
-        /// As the grant said.
+        /// The epoch that was recovered, as the grant of the new epoch named it.
         recovered: Option<Epoch>,
-        /// Nothing of it above this stripe is ever valid again.
+        /// The last valid stripe of the recovered epoch. No later stripe of that epoch is ever valid again.
         ended_at: StripeNumber,
     },
-    /// An operator's wish; the owner sees it in the map and hands over. `None` withdraws it.
+    /// Requests a planned move. The owner sees the request in the map and hands the volume over.
     RequestMove {
-        /// Which.
+        /// The volume to move.
         volume: VolumeId,
-        /// The new owner.
+        /// The new owner. `None` withdraws the request.
         to: Option<NodeId>,
     },
     /// The owner ends its epoch and gives the next one to `to`. Replies [`Reply::Epoch`].
     Handover {
-        /// Which.
+        /// The volume to hand over.
         volume: VolumeId,
-        /// The owner's, which ends.
+        /// The owner's epoch, which ends.
         epoch: Epoch,
-        /// Its last stripe, up to which everything is complete.
+        /// The last stripe of that epoch. Every stripe up to this number is complete.
         last_stripe: StripeNumber,
-        /// The chunks that a write of this owner may still reach. All others of its epoch are settled.
+        /// The chunks in doubt, which a write of this owner may still reach. No write can reach its epoch's other chunks.
         unsettled: Vec<ChunkAddress>,
         /// The new owner.
         to: NodeId,
     },
-    /// Several commands, applied in order, each on its own: one that is refused does not stop the next.
-    /// Replies [`Reply::Batch`].
+    /// Applies several commands in order and independently: a refused command does not stop the next. Replies
+    /// [`Reply::Batch`].
     Batch(Vec<Command>),
-    /// Raises the cluster's level for good. Only the leader proposes it, by
+    /// Raises the cluster's level irreversibly. Only the leader proposes this command, through
     /// [`ClusterMap::propose_level`](crate::ClusterMap::propose_level).
     RaiseLevel {
         /// The new level.
         level: Level,
-        /// The incarnations that have reported support for it. Every node must be running one of them.
+        /// The incarnations that have reported support for the level. Every node must be running one of them.
         supported_by: BTreeSet<IncarnationId>,
     },
     /// Changes one of the constants that `apply` computes with. Level 1.
@@ -270,7 +270,7 @@ pub enum Command {
         /// Its new value.
         value: u64,
     },
-    /// Changes what self-healing acts on. Level 2, as are all that follow.
+    /// Changes what self-healing acts on. Level 2, as are the following commands that name no level.
     Heal(HealCommand),
     /// Changes the number of voters that the leader aims at.
     SetVoters {
@@ -281,7 +281,7 @@ pub enum Command {
     SetPoolGeometry {
         /// The pool.
         pool: PoolId,
-        /// For volumes that are created from now on.
+        /// The geometry of volumes that are created from now on.
         geometry: Geometry,
     },
     /// Deletes a pool that has no volumes.
@@ -311,10 +311,10 @@ pub enum Command {
         pass: u64,
         /// The proposer's clock, in seconds since 1970.
         at: u64,
-        /// An operator's pass replaces a periodic one, and is not spread over the period.
+        /// Who asks. An operator's pass replaces a periodic pass, and is not spread over the scrub period.
         by: Origin,
     },
-    /// Records how far the owner is with a scrub pass.
+    /// Records the owner's progress in a scrub pass.
     RecordScrub {
         /// The volume.
         volume: VolumeId,
@@ -327,11 +327,11 @@ pub enum Command {
         /// Every band has been verified.
         finished: bool,
     },
-    /// A step of giving up a volume's lost blocks. Level 3.
+    /// A step of a salvage, which gives up a volume's lost blocks. Level 3.
     Salvage(crate::salvage::SalvageCommand),
     /// A command whose effects enter the history. Only the leader proposes it, and never within a batch.
     Record(Box<Record>),
-    /// Checks the state against the drives, or restores it from them.
+    /// Checks the state against the drives, or restores the state from them. Level 3.
     Recovery(RecoveryCommand),
     /// Moves or grows a drive, or tracks its write mark. Level 3.
     Drive(DriveCommand),
@@ -352,14 +352,15 @@ pub enum Command {
     Placement(crate::rule::PlacementCommand),
     /// Changes how a pool's space is used. Level 7.
     Space(crate::admission::SpaceCommand),
-    /// Advances the [uptime](crate::time), and starts and ends the periods that run by it. The leader proposes it. Level 7.
+    /// Advances the [uptime](crate::time), and starts and ends the periods that are measured in uptime. The leader proposes
+    /// this command. Level 7.
     Tick {
-        /// In seconds.
+        /// The new uptime, in seconds.
         uptime: u64,
         /// The cluster time.
         time: u64,
     },
-    /// Changes what speaks against a node as an owner. Level 7.
+    /// Changes a node's fitness to own volumes. Level 7.
     Fitness(crate::fitness::FitnessCommand),
     /// Renews a drive's scan set. Level 7.
     ScanSet(crate::scan_sets::ScanSetCommand),
@@ -369,21 +370,22 @@ pub enum Command {
     Stop(crate::stops::StopCommand),
 }
 
-/// A server as the operator names it.
+/// The description of a node that is added or updated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewNode {
-    /// Unique in the cluster.
+    /// The node's name, unique in the cluster.
     pub name: String,
-    /// Failure domain above the node.
+    /// The failure domain above the node, if any.
     pub rack: Option<String>,
-    /// Where its agent serves gRPC, `host:port`.
+    /// The agent's gRPC address, `host:port`.
     pub control_address: String,
-    /// Where its agent serves NVMe/TCP, `host:port`.
+    /// The agent's NVMe/TCP address, `host:port`.
     pub nvme_address: String,
-    /// Drawn with its data folder, so that one who lost it is known: [`member`](crate::map::member).
+    /// A number drawn with the data directory, which reveals a node that has lost the directory:
+    /// [`member`](crate::map::member).
     #[serde(default)]
     pub data_dir: u32,
-    /// The highest level that its agent supports.
+    /// The highest level that the agent supports.
     #[serde(default)]
     pub max_level: Level,
 }
@@ -391,152 +393,154 @@ pub struct NewNode {
 /// A drive as its label describes it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewDrive {
-    /// The label's.
+    /// The UUID in the label.
     pub uuid: DriveUuid,
-    /// Unique in the cluster.
+    /// The drive's name, unique in the cluster.
     pub name: String,
-    /// Who serves it.
+    /// The node or external target that serves the drive.
     pub home: DriveHome,
-    /// Its class.
+    /// The drive's class.
     pub class: DriveClass,
-    /// Its indirection unit. Level 7.
+    /// The drive's indirection unit. Level 7.
     #[serde(default, skip_serializing_if = "IndirectionUnit::is_block")]
     pub indirection_unit: IndirectionUnit,
-    /// Its zones, if it is of the class `zoned`. Level 7.
+    /// The zones of a drive of the class `zoned`. Level 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zones: Option<Zones>,
     /// Where the chunk area begins, in MiB; at least 1.
     pub start_mib: u32,
-    /// Where it ends, exclusive.
+    /// Where the chunk area ends, in MiB, exclusive.
     pub end_mib: u32,
-    /// Registrants the drive takes, the cluster's own included.
+    /// The most registrants that the drive accepts, including the cluster's own registration.
     pub registrants_max: u32,
 }
 
-/// A pool as the operator asks for it.
+/// The description of a pool to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewPool {
-    /// Unique in the cluster.
+    /// The pool's name, unique in the cluster.
     pub name: String,
-    /// For volumes that ask for none.
+    /// The default geometry of the pool's volumes.
     pub geometry: Geometry,
-    /// What the chunks of a band must not share.
+    /// The level of the failure domains over which the chunks of a band are spread.
     pub domain: DomainLevel,
-    /// At least one.
+    /// The drive classes that the pool uses; at least one.
     pub classes: BTreeSet<DriveClass>,
 }
 
-/// A volume as the operator asks for it.
+/// The description of a volume to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewVolume {
-    /// Unique in the cluster.
+    /// The volume's name, unique in the cluster.
     pub name: String,
-    /// Where its bands lie.
+    /// The pool that holds the volume's bands.
     pub pool: PoolId,
-    /// Whole 4096-byte blocks, at least one.
+    /// The size: a whole number of 4096-byte blocks, and at least one.
     pub size_bytes: u64,
-    /// 512 or 4096.
+    /// The logical block size, 512 or 4096.
     pub block_bytes: u32,
-    /// `None` takes the pool's.
+    /// The geometry. `None` selects the pool's default.
     pub geometry: Option<Geometry>,
-    /// Drawn by the proposer.
+    /// The namespace's UUID, drawn by the proposer.
     pub uuid: [u8; 16],
-    /// The subsystem that presents it. From level 3 on it gets a suffix if another volume has or had it.
+    /// The NQN of the volume's subsystem. From level 3 on, an NQN that another volume has or had gets a suffix.
     pub subnqn: Nqn,
-    /// Hosts to serve.
+    /// The hosts that may use the volume.
     pub allowed_hosts: BTreeSet<Nqn>,
-    /// Nodes that present it.
+    /// The nodes that present the volume.
     pub presentation: Presentation,
-    /// The owner of choice.
+    /// The node that should become the first owner.
     pub preferred: Option<NodeId>,
-    /// `None` takes the pool's. Level 5.
+    /// The compression. `None` selects the pool's default. Level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compression: Option<Compression>,
-    /// Its labels. Level 7.
+    /// The volume's labels. Level 7.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: crate::labels::Labels,
-    /// Its filters, each with a version. A clone gets those of its source too. Level 7.
+    /// The volume's filters, each with a version. A clone also gets the filters of its source. Level 7.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub filters: Vec<weft_proto::filter::FilterSpec>,
 }
 
-/// Where one band should lie.
+/// The drives that placement proposes for one band.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BandProposal {
-    /// May have a smaller k than the volume's, never a smaller m.
+    /// The band's geometry. Its k may be smaller than the volume's, but never its m.
     pub geometry: Geometry,
-    /// By column, k + m of them in distinct failure domains.
+    /// The k + m drives, by column, spread over failure domains as the pool's placement rule requires.
     pub drives: Vec<DriveId>,
 }
 
 /// The column for which an owner asks for a fresh chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplacementRequest {
-    /// Whose band.
+    /// The volume of the band.
     pub volume: VolumeId,
-    /// The owner's.
+    /// The owner's epoch.
     pub epoch: Epoch,
-    /// Drawn by the owner: the same request is answered with the same chunk. Seeds the choice too.
+    /// The request ID, drawn by the owner. A repeated request gets the same chunk. The ID also seeds the choice of the
+    /// drive.
     pub request: u64,
-    /// Which band.
+    /// The band.
     pub band: BandId,
-    /// Which column of it.
+    /// The column to rebuild.
     pub column: u8,
     /// The version of the band that the owner knows.
     pub version: u64,
 }
 
-/// What a command answers.
+/// The result of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// Done.
+    /// The command has taken effect.
     Applied,
-    /// The state was already so.
+    /// The state was already as the command asks.
     Unchanged,
-    /// To [`Command::AddNode`].
+    /// The node's ID, for [`Command::AddNode`].
     Node(NodeId),
-    /// To [`Command::StartIncarnation`].
+    /// The incarnation's ID, for [`Command::StartIncarnation`].
     Incarnation(IncarnationId),
-    /// To [`Command::AddDrive`].
+    /// The drive's ID, for [`Command::AddDrive`].
     Drive(DriveId),
-    /// To [`Command::CreatePool`].
+    /// The pool's ID, for [`Command::CreatePool`].
     Pool(PoolId),
-    /// To [`Command::CreateVolume`].
+    /// The volume's ID, for [`Command::CreateVolume`].
     Volume(VolumeId),
-    /// To [`Command::GrantBands`].
+    /// The granted bands, for [`Command::GrantBands`].
     Bands(Vec<Band>),
-    /// To [`Command::GrantReplacement`].
+    /// The granted chunk, for [`Command::GrantReplacement`].
     Replacement(Replacement),
-    /// To [`Command::InstallReplacement`]: the band as it is now.
+    /// The band as it is now, for [`Command::InstallReplacement`].
     Band(Band),
-    /// To [`Command::PublishRoot`] and [`Command::FinishTakeover`].
+    /// The reply to [`Command::PublishRoot`] and [`Command::FinishTakeover`].
     Root {
-        /// Of the root that was recorded.
+        /// The version of the root that was recorded.
         version: u64,
     },
-    /// To [`Command::BeginTakeover`], in the order asked.
+    /// Each volume's new epoch or refusal, in the order of the request, for [`Command::BeginTakeover`].
     Takeovers(Vec<(VolumeId, Result<Epoch, Refusal>)>),
-    /// To [`Command::Handover`]: the new owner's.
+    /// The new owner's epoch, for [`Command::Handover`].
     Epoch(Epoch),
-    /// To [`Command::Batch`], in order.
+    /// The replies to the commands of a [`Command::Batch`], in order.
     Batch(Vec<Reply>),
     /// A valid proposal that the state rejects. Nothing was changed.
     Refused(Refusal),
-    /// To [`DriveCommand::RecordWriteMark`]: the highest mark that has been recorded.
+    /// The highest write mark that has been recorded, for [`DriveCommand::RecordWriteMark`].
     WriteMark(u64),
-    /// To [`DriveCommand::CheckRecovery`] and [`DriveCommand::CheckRebuild`]: a band whose drives have to be waited for.
+    /// A band whose drives the owner must wait for, if any, for [`DriveCommand::CheckRecovery`] and
+    /// [`DriveCommand::CheckRebuild`].
     AwaitedBand(Option<BandId>),
-    /// The set that has been prepared for a drive.
+    /// The scan set that has been prepared for a drive.
     ScanSet(weft_proto::scan_set::ScanSet),
-    /// To [`DriveCommand::BeginDeallocation`].
+    /// The reply to [`DriveCommand::BeginDeallocation`].
     Deallocation(crate::deallocation::Deallocation),
 }
 
 impl Reply {
-    /// The refusal as an error.
+    /// Converts a refusal into an error, and returns any other reply unchanged.
     ///
     /// # Errors
-    /// [`Refusal`] if this is one.
+    /// The [`Refusal`], if the command was refused.
     pub fn accepted(self) -> Result<Self, Refusal> {
         match self {
             Self::Refused(refusal) => Err(refusal),
@@ -554,29 +558,29 @@ pub enum Refusal {
     /// Nothing works before `Init`.
     #[error("the cluster has not been initialised")]
     NotInitialised,
-    /// A value that no state would take.
+    /// A value is invalid, whatever the state.
     #[error("invalid {field}: {reason}")]
     Invalid {
-        /// Which field.
+        /// The field with the invalid value.
         field: String,
         /// What would be accepted.
         reason: String,
     },
-    /// Names are unique per kind.
+    /// Another object of the same kind has this name.
     #[error("the name `{0}` is taken")]
     NameTaken(String),
-    /// One has to be removed before another one is added.
+    /// The cluster has its maximum number of nodes.
     #[error(
         "the cluster has as many nodes as it can have: {NODES_MAX} below level 6, and {CLUSTER_NODES_MAX} from then on; \
          remove an unused node with `weft node remove`"
     )]
     TooManyNodes,
-    /// A label that is already part of the cluster.
+    /// A drive with this label is already part of the cluster.
     #[error("drive {uuid} is already part of the cluster as {drive}")]
     DriveKnown {
-        /// The label.
+        /// The UUID in the label.
         uuid: DriveUuid,
-        /// Its id.
+        /// The ID of the known drive.
         drive: DriveId,
     },
     /// Unknown node.
@@ -591,10 +595,10 @@ pub enum Refusal {
     /// Unknown volume, or one that is being deleted.
     #[error("no such volume: {0}")]
     NoSuchVolume(VolumeId),
-    /// Unknown incarnation: it never was, or it is gone.
+    /// Unknown incarnation: it never existed, or it has been fenced everywhere and forgotten.
     #[error("no such incarnation: {0}")]
     NoSuchIncarnation(IncarnationId),
-    /// A dead incarnation does nothing any more; its process must start a new one.
+    /// The incarnation is dead and may do nothing more. Its agent must start a new incarnation.
     #[error("incarnation {0} is dead")]
     IncarnationIsDead(IncarnationId),
     /// The node has no live incarnation.
@@ -603,173 +607,173 @@ pub enum Refusal {
     /// The node still has drives that hold chunks, or owns volumes.
     #[error("node {node} still has {drives} drives in use and {volumes} volumes")]
     NodeInUse {
-        /// Which.
+        /// The node.
         node: NodeId,
-        /// Drives that are not removed.
+        /// The number of its drives that hold data.
         drives: u32,
-        /// Volumes it owns.
+        /// The number of volumes that it owns.
         volumes: u32,
     },
     /// The drive holds data.
     #[error("drive {drive} still holds {used_mib} MiB of chunks")]
     DriveInUse {
-        /// Which.
+        /// The drive.
         drive: DriveId,
-        /// Of volumes; at a third party's drive also what waits for the fence of its writer.
+        /// The size of volumes' chunks. On an external drive that is not out, chunks in quarantine count too.
         used_mib: u64,
     },
     /// A removed drive does not come back.
     #[error("drive {0} has been removed")]
     DriveIsRemoved(DriveId),
-    /// An incarnation registers once per drive; it was fenced there.
+    /// The incarnation was fenced on the drive, and may not register there again.
     #[error("incarnation {incarnation} has been fenced on drive {drive}")]
     Fenced {
-        /// Who.
+        /// The fenced incarnation.
         incarnation: IncarnationId,
-        /// Where.
+        /// The drive.
         drive: DriveId,
     },
     /// The drive takes no more registrants.
     #[error("drive {drive} takes {max} registrants and has no room")]
     TooManyRegistrants {
-        /// Which.
+        /// The drive.
         drive: DriveId,
-        /// Its limit.
+        /// The drive's limit of registrants.
         max: u32,
     },
-    /// The command is of an owner that has been replaced.
+    /// The command comes from an owner that has been replaced.
     #[error("epoch {epoch} is stale, the volume is at {current}")]
     Stale {
-        /// The caller's.
+        /// The caller's epoch.
         epoch: Epoch,
-        /// The volume's.
+        /// The volume's current epoch.
         current: Epoch,
     },
     /// The command does not fit the volume's phase.
     #[error("volume {0} is in the wrong phase for this command")]
     WrongPhase(VolumeId),
-    /// A takeover from an owner that is not known to be dead.
+    /// A takeover was requested from an owner that is not known to be dead.
     #[error("volume {volume} is owned by incarnation {incarnation}, which is live")]
     OwnerIsLive {
-        /// Which.
+        /// The volume.
         volume: VolumeId,
         /// The owner.
         incarnation: IncarnationId,
     },
-    /// The recovered epoch's owner is not on record as fenced on enough drives of this band.
+    /// The owner of the recovered epoch is not recorded as fenced on enough drives of this band.
     #[error("the former owner is fenced on {fenced} drives of band {band}, {needed} needed")]
     NotFenced {
         /// A band of the recovered epoch.
         band: BandId,
-        /// Drives it is fenced on.
+        /// The number of the band's drives on which that owner is fenced.
         fenced: u32,
-        /// n − m.
+        /// The required number, n − m.
         needed: u32,
     },
     /// The root is not the one that was expected.
     #[error("root version {expected} expected, {current} found")]
     RootConflict {
-        /// The caller's.
+        /// The root version that the caller expected.
         expected: u64,
-        /// The volume's.
+        /// The volume's current root version.
         current: u64,
     },
     /// A band that this volume does not have, or that this command does not apply to.
     #[error("band {0} does not belong to the volume, or is in the wrong state for this command")]
     NoSuchBand(BandId),
-    /// The band is not at the version that was expected: a column of it was replaced in the meantime.
+    /// The band is not at the expected version, because one of its columns was replaced in the meantime.
     #[error("version {expected} of band {band} expected, {current} found")]
     BandConflict {
-        /// Which.
+        /// The band.
         band: BandId,
-        /// The caller's.
+        /// The version that the caller expected.
         expected: u64,
-        /// The band's.
+        /// The band's current version.
         current: u64,
     },
-    /// A band without this column.
+    /// The band has no such column.
     #[error("band {band} has no column {column}")]
     NoSuchColumn {
-        /// Which.
+        /// The band.
         band: BandId,
-        /// Asked for.
+        /// The requested column.
         column: u8,
     },
-    /// The chunk of an attempt that was given up: the next one takes a fresh chunk.
+    /// The rebuild attempt was aborted and has lost its chunk. The next attempt needs a fresh chunk.
     #[error("the attempt to rebuild column {column} of band {band} was aborted")]
     NoSuchReplacement {
-        /// Which.
+        /// The band.
         band: BandId,
-        /// Its column.
+        /// The column that was being rebuilt.
         column: u8,
     },
-    /// No space for the purpose asked.
+    /// The pool has no space for bands of the requested purpose.
     #[error(
         "no space left in the pool: {free_mib} MiB can be allocated, of which {reserve_mib} MiB are reserved"
     )]
     NoSpace {
-        /// On drives in service, as far as bands reach it, narrower ones included.
+        /// The free space on drives in service that bands can use, including narrower bands.
         free_mib: u64,
-        /// Kept for rebuild, compaction and takeover.
+        /// The reserve for compaction and takeovers, and below level 7 also for rebuilds.
         reserve_mib: u64,
     },
     /// The owner has not registered with all drives of its working set. Level 6.
     #[error("the owner has yet to register with {} drives", drives.len())]
     RegisterFirst {
-        /// Those that it lacks.
+        /// The drives with which the owner has not registered.
         drives: BTreeSet<DriveId>,
-        /// Whether it would get less without them. If not, it may ask again at once, without patience.
+        /// Whether bands would be narrower without these drives. If not, the owner may ask again at once, without `patient`.
         are_needed: bool,
     },
-    /// Wider bands will be possible as soon as the owner has registered on more drives, and it asked not to get
-    /// narrower ones.
+    /// The owner asked not to get narrower bands, and wider bands will be possible as soon as it has registered with more
+    /// drives.
     #[error(
         "bands of {width} data columns only: the owner has not registered on the drives for {possible} yet"
     )]
     AwaitsRegistration {
-        /// k on the drives where it is registered; 0 for none.
+        /// The k that is possible on the drives where the owner is registered; 0 if no band is possible.
         width: u8,
-        /// k on all drives in service.
+        /// The k that is possible on all drives in service.
         possible: u8,
     },
     /// The pool has not enough failure domains for the geometry.
     #[error("{available} failure domains available, {needed} needed{}", suggestion(*fits))]
     TooFewDomains {
-        /// With drives in service.
+        /// The number of failure domains with drives in service.
         available: u32,
-        /// By the geometry.
+        /// The number that the geometry needs.
         needed: u32,
         /// The widest geometry that would fit: with the same m, or, for bands of a volume in use, with a smaller one.
         fits: Option<Geometry>,
     },
-    /// A proposal that the state cannot take as it is now: propose again from the present state.
+    /// The proposal does not fit the current state. The proposer should make a new proposal from that state.
     #[error("drive {drive} cannot take the chunk that was proposed for it")]
     ProposalConflict {
         /// The first drive that is not usable.
         drive: DriveId,
     },
-    /// More than the settings allow, or than a volume of this geometry can keep account of.
+    /// The size exceeds what the settings allow, or what a volume of this geometry can keep track of.
     #[error("{size_bytes} bytes are more than the largest {geometry} volume, {max_bytes}")]
     VolumeTooLarge {
-        /// The volume's; wider ones may be larger.
+        /// The volume's geometry. A wider geometry may allow a larger size.
         geometry: Geometry,
-        /// Asked for.
+        /// The requested size.
         size_bytes: u64,
-        /// Allowed.
+        /// The largest allowed size.
         max_bytes: u64,
     },
     /// Volumes only grow.
     #[error("volumes do not shrink: {size_bytes} bytes asked for, {current_bytes} in use")]
     WouldShrink {
-        /// Asked for.
+        /// The requested size.
         size_bytes: u64,
-        /// As it is.
+        /// The volume's present size.
         current_bytes: u64,
     },
     /// A batch within a batch.
     #[error("a batch cannot hold another")]
     NestedBatch,
-    /// A feature of a level that the cluster has not reached.
+    /// The command needs a level that the cluster has not reached.
     #[error(
         "this needs cluster level {needed}, and the cluster is at level {current}; upgrade every agent, then run `weft upgrade finish`"
     )]
@@ -784,7 +788,7 @@ pub enum Refusal {
     NodesNotUpgraded {
         /// The level that was asked for.
         level: Level,
-        /// The nodes that hold it back.
+        /// The nodes that are down or do not support the level.
         nodes: Vec<NodeId>,
     },
     /// A drain would leave a volume too few failure domains.
@@ -794,11 +798,11 @@ pub enum Refusal {
     NoSpareDomain {
         /// The volume's name.
         volume: String,
-        /// Its geometry, or that of a band that has not been re-encoded yet.
+        /// The volume's geometry, or the geometry of a band that has not been re-encoded yet.
         geometry: Geometry,
         /// Failure domains in service without the drives to drain.
         available: u32,
-        /// k + m.
+        /// The required number, k + m.
         needed: u32,
     },
     /// The data would not fit after a drain or a change of geometry.
@@ -818,10 +822,11 @@ pub enum Refusal {
     PoolInUse {
         /// The pool's name.
         pool: String,
-        /// Its volumes, including those that are being deleted.
+        /// The number of its volumes, including volumes that are being deleted.
         volumes: u32,
     },
-    /// The command does not fit the state, such as that of a volume's data services. The message names the way out. Level 5.
+    /// The command conflicts with the state, for example with a volume's data services. The message gives the remedy.
+    /// Level 5.
     #[error("{0}")]
     Conflict(String),
     /// The drive has room, but not within its scan set. The owner asks for a new set, and tries again. Level 7.
@@ -829,10 +834,10 @@ pub enum Refusal {
     AwaitsScanSet {
         /// The drive.
         drive: DriveId,
-        /// What the grant needs there at most.
+        /// The most space that the grant needs on the drive.
         needed_mib: u64,
     },
-    /// The pool has room, but a drive that it needs has as many open zones as it allows. The owner tries again. Level 7.
+    /// The pool has room, but a drive that the grant needs is at its limit of open zones. The owner tries again. Level 7.
     #[error("drive {0} has too many open zones")]
     AwaitsZones(DriveId),
 }

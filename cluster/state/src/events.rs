@@ -1,8 +1,8 @@
 //! The cluster's recent history, for `weft events`. Level 2.
 //!
-//! The leader wraps a command that matters in a [`Record`], which adds the time and the actor. `apply` derives events
-//! from how the command changed the map (`changes`), and from what the leader has observed outside the log
-//! (`observations`). Only Raft members hold the history, and no rule of `apply` depends on it.
+//! The leader wraps each noteworthy command in a [`Record`], which adds the time and the actor. `apply` derives events from
+//! how the command changed the map (`changes`), and from what the leader has observed outside the log (`observations`). Only
+//! Raft members hold the history, and no rule of `apply` depends on it.
 //!
 //! `docs/design/metadata.md`, "Events".
 
@@ -32,12 +32,12 @@ use crate::{ClusterMap, ClusterState, Command, Feature, Level, Refusal, Reply};
 
 pub use observations::{Observation, VolumeCondition};
 
-/// Events with an actor that are kept. They have a limit of their own, so that a flapping drive cannot push out who
-/// deleted a volume.
+/// Most events with an actor that are kept. This limit is separate, so that a flapping drive cannot push out the record of
+/// who deleted a volume.
 const OPERATOR_EVENTS_MAX: usize = 2000;
-/// Events without an actor that are kept.
+/// Most events without an actor that are kept.
 const AUTOMATIC_EVENTS_MAX: usize = 6000;
-/// Events that are kept in all.
+/// Most events that are kept in all.
 pub const EVENTS_MAX: usize = OPERATOR_EVENTS_MAX + AUTOMATIC_EVENTS_MAX;
 /// Longest message, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 512;
@@ -47,11 +47,12 @@ pub const ACTOR_BYTES_MAX: usize = 64;
 /// One entry of the history. Its texts have no control characters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Event {
-    /// Counts the cluster's events, from 1. It gives their order, which the time does not if a clock is wrong.
+    /// The event's number, from 1. Order events by this number, since the time is unreliable if a clock is wrong.
     pub sequence: u64,
     /// The cluster time, in seconds since 1970.
     pub time: u64,
-    /// A stable code, such as `volume_deleted`. It is text, so that clients can show the kinds of later releases.
+    /// A stable code, such as `volume_deleted`. The code is text, so that clients can show the kinds that later releases
+    /// add.
     pub kind: String,
     /// The name of the volume, pool, node, drive or cluster.
     pub subject: String,
@@ -81,20 +82,20 @@ pub struct Actor {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MoveCause {
-    /// An operator asked for it.
+    /// An operator requested the move.
     #[default]
     Operator,
-    /// Its owner's agent is stopping.
+    /// The owner's agent is stopping.
     Shutdown,
-    /// Its owner's node is being drained.
+    /// The owner's node is being drained.
     Drain,
-    /// The node that it is pinned to can own it again.
+    /// The node to which the volume is pinned can own it again.
     Pin,
-    /// Its hosts use it only through the other node.
+    /// Hosts use the volume only through the new node.
     FollowingHosts,
-    /// Its owner has more volumes than the other node.
+    /// The owner has more volumes than the new node.
     Spreading,
-    /// Its owner cannot serve it, or cannot be reached. Level 7.
+    /// The owner cannot serve the volume, or cannot be reached. Level 7.
     UnfitOwner,
 }
 
@@ -133,9 +134,9 @@ pub struct Stamp {
 /// A command whose effects enter the history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Added by the leader.
+    /// The time, actor and causes that the leader has added.
     pub stamp: Stamp,
-    /// Applied and answered as it would be without the stamp.
+    /// The command. It has the same effect and the same reply as without the stamp.
     pub command: Command,
 }
 
@@ -147,7 +148,7 @@ pub struct History {
     by_operators: BTreeMap<u64, Event>,
     /// All other events.
     automatic: BTreeMap<u64, Event>,
-    /// What later events are derived from.
+    /// The state from which later events are derived.
     pub head: Head,
 }
 
@@ -159,7 +160,8 @@ pub struct Head {
     pub sequence: u64,
     /// The cause and actor of each move that has been requested and has not happened yet.
     moves: BTreeMap<VolumeId, (MoveCause, Option<Actor>)>,
-    /// The last observations. With them a new leader neither repeats an event nor misses a change.
+    /// This field and the following ones hold the last observations, so a new leader neither repeats an event nor misses a
+    /// change.
     level: Level,
     term: u64,
     voters: BTreeSet<NodeId>,
@@ -204,7 +206,7 @@ impl History {
             .or_else(|| self.automatic.get(&sequence))
     }
 
-    /// Adds an event, and returns the sequence number of the one that was dropped for it.
+    /// Adds an event. If that exceeds the limit, drops the oldest event of its category and returns that sequence number.
     pub fn insert(&mut self, event: Event) -> Option<u64> {
         let (events, max) = match event.actor {
             Some(_) => (&mut self.by_operators, OPERATOR_EVENTS_MAX),
@@ -228,7 +230,7 @@ impl History {
 pub enum Sender {
     /// An agent or the leader, unless the client states an actor.
     Cluster,
-    /// An operator, also if the client states no actor.
+    /// An operator, even if the client states no actor.
     Operator,
 }
 
@@ -333,7 +335,7 @@ impl ClusterState {
         if matches!(command, Command::Record(_)) {
             return Reply::Refused(Refusal::NestedBatch);
         }
-        // The journal has the drives and volumes.
+        // Drives and volumes need no copy, since the journal has their former values.
         let before = ClusterMap {
             nodes: self.map.nodes.clone(),
             secrets: self.map.secrets.clone(),

@@ -1,6 +1,6 @@
 //! The health of a cluster: whether its data is safe, and what an operator should do (`docs/operating/health.md`).
 //!
-//! The leader computes it on request from the state and the agents' reports. Nothing acts on it.
+//! The leader computes the health on request, from the state and the agents' reports. No automatic decision depends on it.
 
 mod backups;
 mod check;
@@ -113,31 +113,32 @@ pub struct ClusterHealth {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VolumeStatus {
-    /// The health of its weakest band. A volume that is not served is at least unavailable.
+    /// The health of the volume's weakest band. A volume that is not served is at least unavailable.
     pub health: VolumeHealth,
-    /// Further failure domains that may fail without making any of its data unreadable.
+    /// How many more failure domains may fail without making any of the volume's data unreadable.
     pub failures_to_spare: u8,
-    /// Data that hosts have stored. `None` without a report of its owner, and `io` and `recovery` are incomplete then.
+    /// The data that hosts have stored, after compression. `None` if the owner has not reported, in which case `io` and
+    /// `recovery` are incomplete.
     pub stored_bytes: Option<u64>,
-    /// The same before compression.
+    /// The stored data before compression.
     pub logical_bytes: Option<u64>,
-    /// Its data in the pool's store, which those two figures leave out.
+    /// The volume's data in the pool's store of shared blocks. `stored_bytes` and `logical_bytes` do not include it.
     #[serde(skip_serializing_if = "crate::map::is_default")]
     pub shared_bytes: u64,
     /// Host I/O.
     pub io: IoRates,
     /// The data that is left to move.
     pub recovery: Recovery,
-    /// It is encrypted, and its owner lacks the key.
+    /// The volume is encrypted, and its owner lacks the key.
     pub is_locked: bool,
-    /// Its owner cannot run its filters.
+    /// The owner cannot run the volume's filters.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_filter: bool,
-    /// Its base, or the store of its shared blocks, is unavailable or lost.
+    /// The volume's base, or the store of its shared blocks, is unavailable or lost.
     pub lacks_base: bool,
     /// The servers and drives that may still fail. `None` without a leader, and under a leader of an older release.
     pub may_fail: Option<Tolerance>,
-    /// What it has written to its two tiers, if it has two.
+    /// Bytes written to each tier. Zero without a fast pool.
     #[serde(skip_serializing_if = "crate::map::is_default")]
     pub written: TierWrites,
 }
@@ -146,7 +147,7 @@ pub struct VolumeStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Recovery {
-    /// What is left by kind, what the present owners have moved, and what blocks them.
+    /// The remaining bytes by kind of work, the bytes that the present owners have moved, and what blocks the work.
     pub progress: HealingProgress,
     /// The rate over the last few seconds.
     pub bytes_per_second: u64,
@@ -182,8 +183,8 @@ pub struct RaftView {
 
 /// Assesses the cluster at its leader. `unix_now` counts seconds since 1970.
 ///
-/// It reads a volume's band directory only if its owner has not reported, or if a drive with chunks is missing and the
-/// report does not cover that yet.
+/// A volume's band directory is read only if the owner has not reported, or if a drive with chunks is missing and the
+/// owner's report does not reflect that yet.
 #[must_use]
 pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now: u64) -> ClusterHealth {
     let map = &state.map;

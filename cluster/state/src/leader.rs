@@ -1,15 +1,17 @@
-//! What a leader decides: who is dead, and who owns what. Pure: time comes in with each call.
+//! The leader's decisions on which incarnations are dead, and which node owns each volume. Pure: each call passes the time.
 //!
-//! - An incarnation whose process has ended is dead at once: its session breaks, and its control port refuses.
-//! - One that is silent for longer than the node timeout is dead. A new leader gives sessions as long to come, and asks
-//!   every control port at once, that of the former leader among them.
-//! - If most agents are silent while their Raft members answer, the leader resigns instead.
-//! - The volumes of the dead go to live nodes that are heard, evenly, in one batch with the declarations of death.
-//! - Volumes without an owner get one: the node that they are to move to, are pinned to or prefer, or the one with the
-//!   fewest. A node that is draining, in maintenance or [unfit](crate::fitness) gets one only if no other node can serve it.
+//! - An incarnation is dead at once if its process has ended: its session breaks, and its control port refuses connections.
+//! - An incarnation is dead if it sends no heartbeat for longer than the node timeout. A new leader allows as long for
+//!   sessions to arrive, and probes every control port at once, including the former leader's.
+//! - If most agents are silent while their Raft members reply, the leader resigns instead.
+//! - The volumes of dead incarnations are spread evenly over the nodes that send heartbeats, in the batch that declares the
+//!   deaths.
+//! - A volume without an owner goes to the target of its move, to its pinned or preferred node, or to the node with the
+//!   fewest volumes. A node that is draining, in maintenance or [unfit](crate::fitness) is chosen only if no other node can
+//!   serve.
 //!
-//! A decision is a command like any other: it is checked again when it is applied, and a wrong one costs time and never
-//! data, because the dead are fenced on the drives before anybody serves in their place.
+//! A decision is an ordinary command, and is checked again when it is applied. A wrong decision costs time but never data,
+//! because a dead incarnation is fenced on the drives before its successor serves.
 //!
 //! `docs/design/metadata.md`, "The leader's duties".
 
@@ -35,29 +37,29 @@ use crate::map::{
     ClusterMap, DomainLevel, Drive, DriveHome, IncarnationState, NodeState, Phase, Presentation, Volume,
 };
 
-/// The default and the least [node timeout](crate::healing::Policy::node_timeout). Five heartbeats.
+/// The default and minimum [node timeout](crate::healing::Policy::node_timeout): five heartbeats.
 pub const SILENCE: Duration = Duration::from_millis(1000);
-/// Between the heartbeats of a session.
+/// The interval between the heartbeats of a session.
 pub const HEARTBEAT: Duration = Duration::from_millis(200);
-/// Between probes of an incarnation that is missing: a process that ends may close its sessions before its listener.
+/// The interval between probes of a missing incarnation. A process that exits may close its sessions before its listener.
 const PROBE_AGAIN: Duration = Duration::from_millis(100);
-/// Until a decision that has not been seen to take effect is made again.
+/// The time after which a decision is repeated if it has not been seen to take effect.
 const PATIENCE: Duration = Duration::from_millis(500);
-/// Between decisions, at most: well within what [`LeaderCore::awake`] takes for a pause.
+/// The longest interval between decisions. It is well below the gap that [`LeaderCore::awake`] treats as a pause.
 const LOOK: Duration = Duration::from_millis(200);
 const _: () = assert!(LOOK.as_millis() * 2 < SILENCE.as_millis());
 
-/// Why an incarnation is held to be dead.
+/// Why an incarnation is declared dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Cause {
-    /// Its session broke or never came, and its control port refuses connections: there is no process.
+    /// The session broke or never started, and the control port refuses connections, so the process has ended.
     Refused,
-    /// Nothing was heard of it.
+    /// No heartbeat arrived within the node timeout.
     Silent,
 }
 
 impl Cause {
-    /// As a metric's label.
+    /// Returns the cause as a label value for metrics.
     #[must_use]
     pub fn label(self) -> &'static str {
         match self {
@@ -67,24 +69,24 @@ impl Cause {
     }
 }
 
-/// What the driver shall do.
+/// The actions that the caller of `LeaderCore::decide` must carry out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decisions {
-    /// Connect to these control ports, and tell [`LeaderCore::probed`].
+    /// The control ports to connect to. Pass each result to [`LeaderCore::probed`].
     pub probes: Vec<(IncarnationId, String)>,
-    /// Declared dead by `command`, and why.
+    /// The incarnations that `command` declares dead, each with the cause.
     pub deaths: Vec<(IncarnationId, Cause)>,
-    /// Propose this.
+    /// The command to propose.
     pub command: Option<Command>,
-    /// Pass the leadership on: this leader's own link seems to be faulty.
+    /// Whether to transfer the leadership, because this leader's own link seems to be faulty.
     pub resigns: bool,
 }
 
-/// The decisions of one leadership. A new leader begins with [`LeaderCore::default`].
+/// The state behind the decisions of one leadership. A new leader starts with [`LeaderCore::default`].
 #[derive(Debug, Default)]
 pub struct LeaderCore {
     heard: BTreeMap<IncarnationId, Heard>,
-    /// When each volume was last given to somebody, so that it is not given twice while the command is under way.
+    /// When each volume was last assigned, so that it is not assigned twice while the command is in flight.
     assigned: BTreeMap<VolumeId, (Epoch, Duration)>,
     deleted: BTreeMap<VolumeId, Duration>,
     declared: BTreeMap<IncarnationId, Duration>,
@@ -97,13 +99,13 @@ pub struct LeaderCore {
 
 #[derive(Clone, Copy, Debug)]
 struct Heard {
-    /// When this leader first knew of it: from then on it may be silent for as long as any other.
+    /// When this leader first knew of the incarnation. Until the first heartbeat, the node timeout counts from this time.
     since: Duration,
-    /// Of the last heartbeat, `None` before the first.
+    /// The time of the last heartbeat, or `None` before the first.
     at: Option<Duration>,
-    /// When it was last probed since its last heartbeat.
+    /// The time of the last probe, if there was one since the last heartbeat.
     probed_at: Option<Duration>,
-    /// To be probed: its session broke.
+    /// The session broke, so the incarnation must be probed.
     broken: bool,
     refused: bool,
 }
@@ -119,20 +121,20 @@ impl Heard {
         }
     }
 
-    /// Whether it is to be probed.
+    /// Whether the incarnation has no working session, and so must be probed.
     fn is_missing(&self) -> bool {
         self.at.is_none() || self.broken
     }
 
-    /// When it was last known to be there.
+    /// Returns the time from which the incarnation's silence counts.
     fn last(&self) -> Duration {
         self.at.unwrap_or(self.since)
     }
 }
 
 impl LeaderCore {
-    /// This leader runs: to be called at least every [`SILENCE`] / 2, before what has happened since is told. After a
-    /// longer pause it has heard nobody, which says nothing of them: everybody gets the time to be heard again.
+    /// Notes that this leader is running. Call it at least every [`SILENCE`] / 2, before reporting what has happened since.
+    /// After a longer pause the missing heartbeats say nothing about the agents, so every node timeout starts again.
     pub fn awake(&mut self, now: Duration) {
         let paused = self
             .awake_at
@@ -146,8 +148,8 @@ impl LeaderCore {
         }
     }
 
-    /// A heartbeat came. Answers whether that is news, after which there may be something to decide: the incarnation
-    /// was missing until now.
+    /// Records a heartbeat. Returns whether the incarnation was missing until now, in which case there may be something to
+    /// decide.
     pub fn heartbeat(&mut self, now: Duration, incarnation: IncarnationId) -> bool {
         let heard = Heard {
             at: Some(now),
@@ -157,27 +159,27 @@ impl LeaderCore {
         before.is_none_or(|before| before.is_missing() || before.refused)
     }
 
-    /// Sets the other nodes whose Raft members have just answered this leader.
+    /// Sets the other nodes whose Raft members have just replied to this leader.
     pub fn set_answering(&mut self, nodes: BTreeSet<NodeId>) {
         self.doubts.answering = nodes;
     }
 
-    /// A session broke.
+    /// Records that the session of `incarnation` broke.
     pub fn broken(&mut self, now: Duration, incarnation: IncarnationId) {
         let heard = self.heard.entry(incarnation).or_insert(Heard::new(now));
         heard.broken = true;
         heard.probed_at = None;
     }
 
-    /// A probe was answered: the control port refused, or not.
+    /// Records the result of a probe: whether the control port refused the connection.
     pub fn probed(&mut self, now: Duration, incarnation: IncarnationId, refused: bool) {
         let heard = self.heard.entry(incarnation).or_insert(Heard::new(now));
-        // A heartbeat that came after the probe was sent has the last word.
+        // A heartbeat that arrived after the probe was sent overrides the result.
         heard.refused = refused && heard.probed_at.is_some();
     }
 
-    /// When [`LeaderCore::decide`] is due again, just after it was asked at `now`, if by then nothing has happened: no
-    /// news from an incarnation, no probe answered, no change of the map.
+    /// Returns when [`LeaderCore::decide`] is due again after a call at `now`. It is due earlier if a session starts or
+    /// breaks, a probe finishes, or the map changes.
     #[must_use]
     pub fn due(&self, now: Duration) -> Duration {
         let silences = self
@@ -195,17 +197,17 @@ impl LeaderCore {
             .chain(self.deleted.values())
             .chain(self.assigned.values().map(|(_, at)| at))
             .map(|at| *at + PATIENCE);
-        // What is past has been acted upon, or will not be.
+        // A deadline in the past has been acted on, or never will be.
         silences
             .chain(probes)
             .chain(repeated)
             .filter(|at| *at >= now)
-            // The times above are to be exceeded.
+            // A timeout expires only once its deadline is exceeded.
             .map(|at| at + Duration::from_millis(1))
             .fold(now + LOOK, Duration::min)
     }
 
-    /// What to do now.
+    /// Returns the probes, deaths, takeovers and deletions that are due at `now`.
     #[must_use]
     pub fn decide(&mut self, now: Duration, map: &ClusterMap) -> Decisions {
         self.timeout = map.policy.node_timeout();
@@ -278,7 +280,7 @@ impl LeaderCore {
         decisions
     }
 
-    /// Defers the deaths that may be this leader's own fault. Returns whether it is to resign.
+    /// Defers the deaths that this leader's own link may have caused. Returns whether the leader should resign.
     fn weigh_doubts(&mut self, now: Duration, map: &ClusterMap) -> bool {
         for (id, heard) in &self.heard {
             let is_silent = !heard.is_missing() && now.saturating_sub(heard.last()) > self.timeout;
@@ -289,7 +291,7 @@ impl LeaderCore {
         self.doubts.blames_leader(now, map)
     }
 
-    /// Takeovers of all volumes without a live owner, one command for each new owner.
+    /// Returns the takeovers of all volumes without a live owner, as one command for each new owner.
     fn assign(
         &mut self,
         now: Duration,
@@ -338,7 +340,7 @@ impl LeaderCore {
             .collect()
     }
 
-    /// A dead owner cannot finish a deletion.
+    /// Returns the commands that finish the deletions whose owners are dead and cannot do so.
     fn finish_deletions(
         &mut self,
         now: Duration,
@@ -369,8 +371,9 @@ impl LeaderCore {
     }
 }
 
-/// The moves that empty a node before its agent stops: a new owner among `available` for each of its volumes that is not
-/// on its way to one already. They are chosen as after a failure, but nodes that present the volume come first.
+/// Returns the moves that empty the node `leaving` before its agent stops. Each volume that is not already moving to a node
+/// in `available` gets a new owner there. Owners are chosen as after a failure, but nodes that present the volume come
+/// first.
 #[must_use]
 pub fn plan_moves(
     map: &ClusterMap,
@@ -398,7 +401,7 @@ pub fn plan_moves(
     moves
 }
 
-/// Returns the candidates that present the volume or have it pinned, have its filters, and are not to be avoided.
+/// Returns the candidates that present the volume or that it is pinned to, if they have its filters and are not avoided.
 fn presenting<'a>(
     volume: &Volume,
     map: &ClusterMap,
@@ -427,7 +430,8 @@ fn candidates(
     for owner in map.volumes.values().filter_map(|volume| volume.phase.owner()) {
         *owned.entry(owner.incarnation).or_default() += 1;
     }
-    // An agent registers with an external drive only once it needs it, so one with room counts for all.
+    // An agent registers with an external drive only on demand, so a drive with room for a registrant counts for every
+    // agent.
     let (mut registered, mut open) = (BTreeMap::<IncarnationId, Vec<&Drive>>::new(), Vec::new());
     for drive in map.drives.values().filter(|drive| map.in_service(drive)) {
         for incarnation in drive.registrations.keys() {
@@ -463,7 +467,7 @@ fn candidates(
         .collect()
 }
 
-/// Whether nobody lives who owns the volume, or is to.
+/// Whether the volume needs a new owner: it has none, or its owner is dead or among the newly `dead`.
 fn is_orphan(volume: &Volume, map: &ClusterMap, dead: &BTreeSet<IncarnationId>) -> bool {
     match volume.phase {
         _ if map.outdated.is_some() => false,
@@ -475,7 +479,7 @@ fn is_orphan(volume: &Volume, map: &ClusterMap, dead: &BTreeSet<IncarnationId>) 
     }
 }
 
-/// Failure domains, by the level at which pools tell them apart.
+/// Numbers of failure domains, for each domain level that a pool uses.
 type Domains = BTreeMap<DomainLevel, usize>;
 
 fn domains_in_service(map: &ClusterMap) -> Domains {
@@ -494,9 +498,9 @@ fn domains_of<'a>(map: &ClusterMap, drives: impl Iterator<Item = &'a Drive> + Cl
 #[derive(Clone, Debug)]
 struct Candidate {
     incarnation: IncarnationId,
-    /// Where it is registered.
+    /// The failure domains in which the incarnation is registered.
     reached: Domains,
-    /// It owns.
+    /// The number of volumes that the incarnation owns.
     volumes: usize,
     is_draining: bool,
     is_in_maintenance: bool,
@@ -512,9 +516,9 @@ impl Candidate {
     }
 }
 
-/// The new owner of a volume. Who is registered in as many failure domains as a band needs can write at once, and goes
-/// first; of others, who is registered in most. Drives do not count: a server that is cut off from the others is registered
-/// with all of its own.
+/// Chooses the new owner of a volume. A candidate that is registered in as many failure domains as a band needs can write at
+/// once, and is preferred. Among the others, the candidate that is registered in the most domains is preferred. Domains
+/// count rather than drives, because a server that is cut off from the others is still registered with all its own drives.
 fn choose<'a>(
     volume: &Volume,
     map: &ClusterMap,

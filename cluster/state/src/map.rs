@@ -1,8 +1,8 @@
 //! The cluster map: the part of the state that every agent follows.
 //!
-//! Nodes, incarnations, drives with the registrations on record, pools and volumes. It names who owns what and
-//! never where a band lies: the band directory stays with the voters ([`super::layout`]), so that the map's size does
-//! not depend on the data stored.
+//! The map has the nodes, the incarnations, the drives with their committed registrations, the pools and the volumes. It
+//! says who owns each volume, but not where a band lies. Only Raft members hold the band directory ([`super::layout`]), so
+//! the map's size does not depend on the amount of stored data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,19 +40,19 @@ pub use weft_placement::{Domain, DomainLevel, DriveClass, Home};
 pub struct ClusterMap {
     /// Counts changes of this map.
     pub version: MapVersion,
-    /// `None` before `Init`.
+    /// The cluster's identity and settings. `None` before `Init`.
     pub cluster: Option<Cluster>,
     /// Servers that run an agent.
     pub nodes: BTreeMap<NodeId, Node>,
-    /// Incarnations that are live, or dead and not yet fenced wherever they are on record. One that is absent is gone.
+    /// The live incarnations, and the dead ones that are not yet fenced on every drive where they are registered.
     pub incarnations: BTreeMap<IncarnationId, Incarnation>,
-    /// Drives, with removed ones (their ids are never reused).
+    /// The drives, including removed ones. Drive IDs are never reused.
     pub drives: BTreeMap<DriveId, Drive>,
     /// Pools.
     pub pools: BTreeMap<PoolId, Pool>,
     /// Volumes.
     pub volumes: BTreeMap<VolumeId, Volume>,
-    /// Which commands, formats and rules are in use.
+    /// The cluster level, which decides the commands, formats and rules in use.
     #[serde(default)]
     pub level: Level,
     /// The numbers that `apply` computes with.
@@ -61,7 +61,8 @@ pub struct ClusterMap {
     /// When and how fast the cluster heals.
     #[serde(default)]
     pub policy: Policy,
-    /// Set once a drive has shown that this state is older than the drives. Nothing is served, granted or freed then.
+    /// Set once a drive has shown that this state is older than the drives' contents. Nothing is then served, granted or
+    /// freed.
     #[serde(default)]
     pub outdated: Option<Outdated>,
     /// Whether certificates are required, and the version of the trust list.
@@ -73,10 +74,10 @@ pub struct ClusterMap {
     /// The ID of the key that is to wrap the keys of all encrypted volumes. Level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_key: Option<String>,
-    /// This is one node's [view](crate::delta::NodeView), so a volume that it lacks may still exist. Never stored.
+    /// Whether this map is one node's [view](crate::delta::NodeView), which may lack volumes that exist. Never stored.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_partial: bool,
-    /// Seconds for which the cluster has had a leader, or fewer: see [`crate::time`]. Level 7.
+    /// The seconds for which the cluster has had a leader. It may count too few: see [`crate::time`]. Level 7.
     #[serde(default, skip_serializing_if = "is_default")]
     pub uptime: u64,
     /// The drives that need a new [scan set](crate::scan_sets). Level 7.
@@ -143,17 +144,17 @@ impl Default for ClusterMap {
 /// The cluster's identity and settings.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {
-    /// On every label and in every stripe header.
+    /// The ID in every label and every stripe header.
     pub id: ClusterId,
-    /// For people.
+    /// The name that is shown to people.
     pub name: String,
     /// Authenticates labels and stripe headers, so that a guest's data can never be taken for a header.
     pub authentication_key: [u8; 32],
-    /// Host Identifier of the cluster's own registration on every drive: used only to fence.
+    /// The Host Identifier of the cluster's own registration on every drive. That registration is used only to fence.
     pub fencing_host_id: HostId,
     /// Reservation key of that registration, never 0.
     pub fencing_key: u64,
-    /// What an operator may change.
+    /// The settings that an operator may change.
     pub settings: Settings,
     /// Counts recoveries from the drives.
     #[serde(default)]
@@ -161,8 +162,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Returns the ID by which Raft members and agents tell that they belong together. It differs between the
-    /// generations of one cluster, so that a voter from before a recovery is refused like one of another cluster.
+    /// Returns the ID by which Raft members and agents recognise their own cluster. The ID differs between the generations
+    /// of one cluster, so a voter from before a recovery is refused like a voter of another cluster.
     #[must_use]
     pub fn group_id(id: ClusterId, generation: u64) -> ClusterId {
         ClusterId((u128::from_be_bytes(id.0) ^ u128::from(generation)).to_be_bytes())
@@ -184,12 +185,12 @@ impl std::fmt::Debug for Cluster {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Settings {
-    /// Voters of the Raft group that the leader aims at: 1, 3 or 5.
+    /// The number of Raft voters that the leader aims at: 1, 3 or 5.
     pub voters: u8,
-    /// Largest volume.
+    /// The largest size of a volume.
     pub volume_bytes_max: u64,
-    /// Rows of a band that its writes under way may span, of bands granted from now on: a takeover reads as many behind
-    /// the last one that it finds. At least [`WINDOW_ROWS_DEFAULT`], into which the root of the largest volume fits.
+    /// The window of bands granted from now on: the rows that a band's writes in flight may span. A takeover reads that many
+    /// rows past the last write that it finds. At least [`WINDOW_ROWS_DEFAULT`], which holds the root of the largest volume.
     pub window_rows: u32,
 }
 
@@ -204,7 +205,7 @@ impl Default for Settings {
     }
 }
 
-/// Most nodes that present one volume: each needs its own controller IDs. Below level 6 a cluster has no more.
+/// Most nodes that present one volume, since each needs its own controller IDs. Below level 6 this also limits the cluster.
 pub const NODES_MAX: u16 = 127;
 
 /// Most nodes of a cluster, from level 6 on.
@@ -213,65 +214,66 @@ pub const CLUSTER_NODES_MAX: usize = 1024;
 /// A server that runs an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// Never reused.
+    /// The node's ID, which is never reused.
     pub id: NodeId,
-    /// Unique in the cluster.
+    /// The node's name, unique in the cluster.
     pub name: String,
     /// Failure domain above the node, if the operator named one.
     pub rack: Option<String>,
-    /// Where its agent serves gRPC, `host:port`.
+    /// The agent's gRPC address, `host:port`.
     pub control_address: String,
-    /// Where its agent serves NVMe/TCP, `host:port`.
+    /// The agent's NVMe/TCP address, `host:port`.
     pub nvme_address: String,
-    /// Whether its current incarnation is live.
+    /// Whether the node's current incarnation is live.
     pub state: NodeState,
-    /// Its latest incarnation, `None` before the first one.
+    /// The node's latest incarnation. `None` until its agent has started one.
     pub incarnation: Option<IncarnationId>,
-    /// As in [`NewNode`](crate::command::NewNode).
+    /// Identifies the node's data directory, as in [`NewNode`](crate::command::NewNode).
     #[serde(default)]
     pub data_dir: u32,
-    /// Its drives are being emptied, and it is given no volumes.
+    /// Whether the node is being drained: its drives are emptied, and it gets volumes only if no other node can serve them.
     #[serde(default)]
     pub draining: bool,
-    /// Until this time, in seconds since 1970, its absence starts no rebuild. The leader clears it afterwards.
+    /// The end of the node's maintenance, in seconds since 1970. Until then its absence starts no rebuild. The leader clears
+    /// the field afterwards.
     #[serde(default)]
     pub maintenance_until: Option<u64>,
-    /// Where other nodes reach it. Level 4.
+    /// The endpoints at which other nodes reach this node. Level 4.
     #[serde(default, skip_serializing_if = "FabricEndpoints::is_default")]
     pub fabric: FabricEndpoints,
-    /// It only votes: it has no drives, and neither owns nor presents volumes. Level 7.
+    /// Whether the node only votes. A witness has no drives, and neither owns nor presents volumes. Level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
-    /// What speaks against it as an owner. Level 7.
+    /// The reasons not to make this node an owner. Level 7.
     #[serde(default, skip_serializing_if = "is_default")]
     pub fitness: Fitness,
-    /// The filters that its agent has last reported. Level 7.
+    /// The filters that the node's agent last reported. Level 7.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub filters: BTreeSet<weft_proto::filter::FilterId>,
 }
 
 impl Node {
-    /// Which of a volume's [`NODES_MAX`] slots the node has, from 0, unless [`Volume::slots`] names another.
+    /// Returns the node's default slot among a volume's [`NODES_MAX`] slots, from 0. [`Volume::slots`] may override it.
     #[must_use]
     pub fn place(id: NodeId) -> u16 {
         u16::try_from(id.0 % u32::from(NODES_MAX)).expect("less than a u16")
     }
 
-    /// Who it is among those who may vote for a leader.
+    /// Returns the node's Raft member ID.
     #[must_use]
     pub fn member(&self) -> u64 {
         member(self.id, self.data_dir)
     }
 }
 
-/// A member of the metadata service is a node with its data folder: one that lost it has forgotten whom it voted for
-/// and what it promised to keep, and comes back as somebody else.
+/// Returns the Raft member ID of a node with a given data directory. A node that has lost its data directory has forgotten
+/// its vote and the log entries that it acknowledged, so it must come back as a different member.
 #[must_use]
 pub fn member(node: NodeId, data_dir: u32) -> u64 {
     u64::from(data_dir) << 32 | u64::from(node.0)
 }
 
-/// The node of a member.
+/// Returns the node of a Raft member ID.
 #[must_use]
 pub fn node_of(member: u64) -> NodeId {
     NodeId(member as u32)
@@ -280,9 +282,9 @@ pub fn node_of(member: u64) -> NodeId {
 /// Whether a node's agent is alive, as far as the leader knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeState {
-    /// Its current incarnation is live.
+    /// The node's current incarnation is live.
     Up,
-    /// It has none, or the current one is dead.
+    /// The node has no incarnation, or its current incarnation is dead.
     Down,
 }
 
@@ -295,81 +297,82 @@ impl std::fmt::Display for NodeState {
     }
 }
 
-/// One life of an agent process.
+/// One run of an agent process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Incarnation {
-    /// Never reused.
+    /// The incarnation's ID, which is never reused.
     pub id: IncarnationId,
-    /// Where it runs.
+    /// The node on which the agent runs.
     pub node: NodeId,
-    /// The NVMe Host Identifier it drew.
+    /// The NVMe Host Identifier that the agent drew.
     pub host_id: HostId,
-    /// The reservation key it drew, never 0.
+    /// The reservation key that the agent drew. Never 0.
     pub key: u64,
     /// Live or dead.
     pub state: IncarnationState,
 }
 
-/// The life cycle of an incarnation. The third state, gone, is its absence from the map.
+/// The life cycle of an incarnation. In a third state, *gone*, the incarnation is absent from the map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IncarnationState {
     /// May own volumes and register with drives.
     Live,
-    /// Must not come back; to be fenced wherever it is on record.
+    /// Never becomes live again, and must be fenced on every drive where it is registered.
     Dead,
 }
 
-/// A drive and who is registered with it.
+/// A drive and its registrations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drive {
-    /// Never reused.
+    /// The drive's ID, which is never reused.
     pub id: DriveId,
-    /// The label's own identity.
+    /// The UUID in the drive's label.
     pub uuid: DriveUuid,
-    /// Unique in the cluster.
+    /// The drive's name, unique in the cluster.
     pub name: String,
-    /// Who serves it.
+    /// The node or external target that serves the drive.
     pub home: DriveHome,
-    /// Its class, in the [stored](DriveClass::stored) form. [`Self::media`] has the real one.
+    /// The drive's class, in the [stored](DriveClass::stored) form. [`Self::media`] returns the real class.
     pub class: DriveClass,
-    /// It is of the class `hdd`. Level 7.
+    /// Whether the real class is `hdd`. Level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_rotational: bool,
-    /// Writes of segments and rebuilds to it are whole multiples of this. Level 7.
+    /// Segments and rebuilds write to the drive in whole multiples of this unit. Level 7.
     #[serde(default, skip_serializing_if = "IndirectionUnit::is_block")]
     pub indirection_unit: IndirectionUnit,
-    /// Its zones, if it is of the class `zoned`. Level 7.
+    /// The zones of a drive of the class `zoned`. Level 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zones: Option<Zones>,
-    /// Its array, if it is an iSCSI LUN. Level 7.
+    /// The storage array of a drive that is an iSCSI LUN. Level 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub array: Option<Box<Array>>,
     /// Where the chunk area begins, in MiB from the start of the namespace. Never 0: the label is there.
     pub start_mib: u32,
     /// Where the chunk area ends, exclusive, in MiB.
     pub end_mib: u32,
-    /// Whether bands may be granted on it.
+    /// Whether the drive serves, and so may get new bands.
     pub state: DriveState,
-    /// Registrants the drive takes, the cluster's own registration included.
+    /// The most registrants that the drive accepts, including the cluster's own registration.
     pub registrants_max: u32,
-    /// Registrations on record. Those of incarnations that are gone are forgotten.
+    /// The committed registrations. An entry is removed when its incarnation is gone.
     pub registrations: BTreeMap<IncarnationId, Registration>,
-    /// How it works for the agents that use it, as the leader concludes from their reports.
+    /// How well the drive works for the agents that use it, as the leader concludes from their reports.
     #[serde(default)]
     pub condition: DriveCondition,
-    /// The cluster no longer waits for it, and rebuilds its chunks elsewhere.
+    /// Who has marked the drive out. The cluster no longer waits for such a drive, and rebuilds its chunks elsewhere.
     #[serde(default)]
     pub out: Option<Origin>,
-    /// Its chunks are being moved elsewhere.
+    /// Who has started a drain, which moves the drive's chunks elsewhere.
     #[serde(default)]
     pub draining: Option<Origin>,
-    /// Medium errors and checksum mismatches found on it.
+    /// The number of medium errors and checksum mismatches found on the drive.
     #[serde(default)]
     pub errors: u64,
-    /// It has lost writes, and these volumes have not finished a scrub since.
+    /// The volumes that have not finished a scrub since the drive lost writes.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unverified_volumes: BTreeSet<VolumeId>,
-    /// It is leaving, out of service and holds no data, so only its removal is left. Set from level 7.
+    /// Whether the drive is leaving, is out of service and holds no data, so that only its removal is left. Set from
+    /// level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_evacuated: bool,
 }
@@ -381,13 +384,13 @@ pub enum DriveCondition {
     /// No fault is reported.
     #[default]
     Normal,
-    /// Far slower than its peers. New bands avoid it.
+    /// The drive is far slower than its peers. New bands avoid it.
     Slow,
-    /// Most agents cannot connect to it, or its I/O fails or hangs. It is out of service.
+    /// Most agents cannot connect to the drive, or its I/O fails or hangs. The drive is out of service.
     Unreachable,
 }
 
-/// Who made a decision. The leader never undoes an operator's.
+/// Who made a decision. The leader never undoes an operator's decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Origin {
@@ -398,7 +401,7 @@ pub enum Origin {
 }
 
 impl Drive {
-    /// Returns its class and indirection unit.
+    /// Returns the drive's class and indirection unit.
     #[must_use]
     pub fn media(&self) -> Media {
         Media {
@@ -407,7 +410,7 @@ impl Drive {
         }
     }
 
-    /// Whether its chunks are to go to other drives.
+    /// Whether the drive's chunks must move to other drives: the drive is out, draining, failed or removed.
     #[must_use]
     pub fn is_leaving(&self) -> bool {
         self.out.is_some()
@@ -422,23 +425,23 @@ impl Drive {
     }
 }
 
-/// Who serves a drive.
+/// The node or external target that serves a drive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DriveHome {
     /// An agent's server.
     Node(NodeId),
-    /// A third-party NVMe-oF target that every agent reaches directly.
+    /// An external NVMe-oF target, to which every agent connects directly.
     ThirdParty {
         /// `host:port` of the listener.
         address: String,
-        /// The transport that reaches it.
+        /// The transport that reaches the target.
         #[serde(default, skip_serializing_if = "TransportType::is_tcp")]
         transport: TransportType,
         /// The subsystem.
         subnqn: Nqn,
         /// Namespace identifier (NSID).
         nsid: u32,
-        /// The failure domain the drive shares with others of the same box.
+        /// The name of the failure domain, which the drives of one external target share.
         box_name: String,
     },
 }
@@ -457,13 +460,13 @@ impl DriveHome {
 /// Whether a drive serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DriveState {
-    /// In service, while its home is up.
+    /// The drive is in service while its home is up and agents can reach it.
     Online,
-    /// Expected back.
+    /// The drive is absent, and expected back.
     Offline,
-    /// Lost its medium, its reservation or its label: nothing is granted on it.
+    /// The drive has lost its medium, its reservation or its label. Nothing is granted on it.
     Failed,
-    /// Taken out by an operator. Final.
+    /// An operator has removed the drive. This state is final.
     Removed,
 }
 
@@ -478,41 +481,43 @@ impl std::fmt::Display for DriveState {
     }
 }
 
-/// What is on record about one incarnation's registration on one drive.
+/// The committed state of one incarnation's registration on one drive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Registration {
-    /// It registered, once.
+    /// The incarnation has registered.
     Registered,
-    /// It was preempted and aborted; it never registers again.
+    /// The incarnation was fenced by Preempt and Abort, and never registers again.
     Fenced,
 }
 
 /// A default geometry and the drives that bands may use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
-    /// Never reused.
+    /// The pool's ID, which is never reused.
     pub id: PoolId,
-    /// Unique in the cluster.
+    /// The pool's name, unique in the cluster.
     pub name: String,
-    /// For volumes that ask for none.
+    /// The default geometry of the pool's volumes.
     pub geometry: Geometry,
-    /// The level of its failure domains.
+    /// The level of the pool's failure domains.
     pub domain: DomainLevel,
-    /// Classes its bands may use, in the [stored](DriveClass::stored) form. [`Self::drive_classes`] has the real ones.
+    /// The classes that bands may use, in the [stored](DriveClass::stored) form. [`Self::drive_classes`] returns the real
+    /// classes.
     pub classes: BTreeSet<DriveClass>,
-    /// Limits the pool's `qlc` drives to those that rotate, or to those that do not. Level 7.
+    /// Limits the stored class `qlc` to rotational drives (`true`) or to other drives (`false`). Level 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rotational: Option<bool>,
-    /// It takes zoned drives, and no others. Level 7.
+    /// Whether the pool takes zoned drives, and no others. Level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_zoned: bool,
-    /// An operator has named its classes, so it takes new drives of those however slow they are. Level 7.
+    /// Whether an operator has named the classes. The pool then takes new drives of these classes however slow. Level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_named_classes: bool,
-    /// The pool that takes the small writes and the page maps of its volumes. Level 7.
+    /// The pool that takes the small writes and the page maps of this pool's volumes. Level 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fast_pool: Option<FastPool>,
-    /// Little is left of what host writes may use: owners compact ahead of need, each for all of them.
+    /// Whether the pool is low on space for host writes. Every owner then compacts ahead of need, for the benefit of all
+    /// volumes.
     pub tight: bool,
     /// For how long a deleted volume stays in the trash, in seconds. Level 5.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -520,28 +525,28 @@ pub struct Pool {
     /// The compression of new volumes. Level 5.
     #[serde(default, skip_serializing_if = "Compression::is_off")]
     pub compression: Compression,
-    /// Most columns of a band in one failure domain. A band never has more there than its m. Level 7.
+    /// Most columns of a band in one failure domain. The band's m is a further limit. Level 7.
     #[serde(default = "one", skip_serializing_if = "is_one")]
     pub shards_per_domain: u8,
-    /// Bands may have more columns in one domain than that: they were exposed, or the rule has changed. Level 7.
+    /// Whether existing bands may exceed `shards_per_domain`, because they were exposed or the rule has changed. Level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_exceed_limit: bool,
     /// `geometry` follows the number of servers, until an operator sets it. Level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub automatic_geometry: bool,
-    /// What it asks of the engines of its volumes. Level 7.
+    /// What the pool asks of its volumes' engines as it fills: which writes to admit, and which bands to compact. Level 7.
     #[serde(default, skip_serializing_if = "Pressure::is_none")]
     pub pressure: Pressure,
-    /// Most data that its volumes may store, after compression and without parity; 0 for no limit. Level 7.
+    /// Most data that the pool's volumes may store, after compression and without parity; 0 for no limit. Level 7.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub quota_bytes: u64,
-    /// The loss after which its data should still fit. Level 7.
+    /// The loss after which the pool should still have room to rebuild its data. Level 7.
     #[serde(default, skip_serializing_if = "RebuildRoom::is_default")]
     pub rebuild_room: RebuildRoom,
-    /// The schedules of its volumes' backups, by repository. Level 7.
+    /// The backup schedules for the pool's volumes, by repository. Level 7.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub backup_schedules: BTreeMap<String, BackupSchedule>,
-    /// Its volumes share equal blocks. Level 7.
+    /// Whether the pool's volumes are de-duplicated. Level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dedup: bool,
 }
@@ -561,58 +566,59 @@ fn is_zero(value: &u64) -> bool {
 /// A volume: what hosts see, and who owns it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volume {
-    /// Never reused.
+    /// The volume's ID, which is never reused.
     pub id: VolumeId,
-    /// Unique in the cluster.
+    /// The volume's name, unique in the cluster.
     pub name: String,
-    /// Where its bands lie.
+    /// The pool that holds the volume's bands.
     pub pool: PoolId,
-    /// What hosts see, in bytes; whole [`Volume::block_bytes`].
+    /// The size that hosts see, in bytes; a multiple of [`Volume::block_bytes`].
     pub size_bytes: u64,
     /// Logical block size presented, 512 or 4096.
     pub block_bytes: u32,
-    /// What its bands ask for.
+    /// The geometry that the volume requests for new bands.
     pub geometry: Geometry,
     /// The namespace's UUID.
     pub uuid: [u8; 16],
-    /// The subsystem that presents it, on every path the same.
+    /// The NQN of the subsystem that presents the volume. It is the same on every path.
     pub subnqn: Nqn,
-    /// Hosts it serves. An empty set is nobody.
+    /// The hosts that may use the volume. An empty set allows no host.
     pub allowed_hosts: BTreeSet<Nqn>,
-    /// Nodes that present it.
+    /// The nodes that present the volume.
     pub presentation: Presentation,
-    /// The slots of the presenting nodes whose [place](Node::place) was taken. Level 6.
+    /// The slots of the presenting nodes whose [default slot](Node::place) was taken. Level 6.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub slots: BTreeMap<NodeId, u16>,
-    /// The layer that is written.
+    /// The layer that takes new writes.
     pub layer: LayerId,
     /// The last epoch granted; 0 before the first.
     pub epoch: Epoch,
-    /// Who owns it.
+    /// The volume's owner, and the phase of its ownership.
     pub phase: Phase,
-    /// The owner of choice where there is one.
+    /// The node that should become the first owner. Spreading does not move the volume away from this node.
     pub preferred: Option<NodeId>,
-    /// An operator's wish, until the owner has handed over to it.
+    /// The target of a requested move, until the owner has handed the volume over.
     pub move_to: Option<NodeId>,
-    /// The node that an operator has tied it to. The leader moves it nowhere else, and back there after a failure.
+    /// The node to which an operator has pinned the volume. Balancing leaves a pinned volume alone, and the leader moves it
+    /// back to this node after a failure.
     #[serde(default)]
     pub pinned: Option<NodeId>,
-    /// The geometry that it gets with its next epoch.
+    /// The geometry that the volume gets with its next epoch.
     #[serde(default)]
     pub next_geometry: Option<Geometry>,
-    /// The first epoch of its present geometry, if that was ever changed. Older bands are re-encoded.
+    /// The first epoch with the present geometry, if the geometry was ever changed. Older bands are re-encoded.
     #[serde(default)]
     pub geometry_since: Option<Epoch>,
-    /// When it was verified, and the pass in progress.
+    /// The last scrub pass, and the pass in progress.
     #[serde(default)]
     pub scrub: ScrubState,
-    /// What an operator has given up of it.
+    /// The salvage of the volume: the lost blocks that an operator has given up.
     #[serde(default, skip_serializing_if = "SalvageState::is_unused")]
     pub salvage: SalvageState,
-    /// Its snapshots, base and limits. Level 5.
+    /// The volume's data services, such as snapshots, its base and its limits. Level 5.
     #[serde(default, skip_serializing_if = "Services::is_unused")]
     pub services: Services,
-    /// Its fast tier, and its move to another pool. Level 7.
+    /// The volume's fast tier, and its move to another pool. Level 7.
     #[serde(default, skip_serializing_if = "is_default")]
     pub tiers: VolumeTiers,
 }
@@ -622,7 +628,7 @@ pub struct Volume {
 pub enum Presentation {
     /// Every node.
     All,
-    /// These.
+    /// Only these nodes.
     Nodes(BTreeSet<NodeId>),
 }
 
@@ -637,32 +643,33 @@ impl Presentation {
     }
 }
 
-/// Who owns a volume and how far it is.
+/// The owner of a volume, and the phase of its ownership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
-    /// Nobody has owned it yet.
+    /// The volume has never had an owner.
     Unowned,
-    /// `owner` fences, loads and recovers; nothing of its epoch counts yet.
+    /// `owner` fences its predecessor, loads the root and recovers. Nothing of the new epoch counts yet.
     Recovering {
-        /// Of the new epoch.
+        /// The owner of the new epoch.
         owner: Owner,
-        /// The last epoch that served; `None` for a volume never opened and after a clean hand-over.
+        /// The last epoch that served, which must be recovered. `None` for a volume that was never opened, and after a
+        /// handover.
         recover: Option<Epoch>,
     },
-    /// `owner` serves.
+    /// `owner` serves hosts.
     Serving {
-        /// Of the current epoch.
+        /// The owner of the current epoch.
         owner: Owner,
     },
-    /// To disappear once `owner` has stopped sending, or at once where there is none.
+    /// The volume disappears once `owner` has stopped sending writes, or at once if there is no owner.
     Deleting {
-        /// Who may still be sending.
+        /// The owner that may still be sending writes.
         owner: Option<Owner>,
     },
 }
 
 impl Phase {
-    /// Whoever holds the current epoch.
+    /// Returns the holder of the current epoch, if any.
     #[must_use]
     pub fn owner(self) -> Option<Owner> {
         match self {
@@ -676,11 +683,11 @@ impl Phase {
 /// The holder of an epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
-    /// Of the volume.
+    /// The volume's epoch that this owner holds.
     pub epoch: Epoch,
-    /// The server.
+    /// The owner's node.
     pub node: NodeId,
-    /// The process.
+    /// The owner's incarnation.
     pub incarnation: IncarnationId,
 }
 
@@ -693,7 +700,7 @@ impl ClusterMap {
             .is_some_and(|found| found.state == IncarnationState::Live)
     }
 
-    /// Whether nothing of `incarnation` can reach `drive` any more: it is fenced there, or gone.
+    /// Whether no command of `incarnation` can reach `drive` any more: the incarnation is fenced there, or gone.
     #[must_use]
     pub fn is_fenced(&self, incarnation: IncarnationId, drive: DriveId) -> bool {
         if !self.incarnations.contains_key(&incarnation) {
@@ -712,7 +719,7 @@ impl ClusterMap {
             && self.is_home_up(drive)
     }
 
-    /// Whether the agent that serves `drive` is up. The map does not know that of an external target.
+    /// Whether the agent that serves `drive` is up. An external target counts as up, since the map does not know its state.
     #[must_use]
     pub fn is_home_up(&self, drive: &Drive) -> bool {
         match &drive.home {
@@ -724,8 +731,8 @@ impl ClusterMap {
         }
     }
 
-    /// Whether a band of `pool` may have a chunk on `drive` that `writer` writes. Placement avoids drives that are
-    /// leaving, but using one is safe.
+    /// Whether `writer` may be granted a chunk on `drive` for a band of `pool`. Placement avoids drives that are leaving,
+    /// but using such a drive is safe.
     pub(crate) fn takes_chunks(&self, drive: &Drive, pool: &Pool, writer: IncarnationId) -> bool {
         self.in_service(drive)
             && pool.uses(drive)
@@ -757,7 +764,7 @@ impl ClusterMap {
             .any(|(_, geometry)| staying.columns(rule.grant_limit(geometry)) <= geometry.m.into())
     }
 
-    /// Node or box of `drive`: what fails together with it at least.
+    /// Returns the node or external target of `drive`, whose drives can all fail together.
     #[must_use]
     pub fn home(&self, drive: &Drive) -> Home {
         match &drive.home {
@@ -766,7 +773,7 @@ impl ClusterMap {
         }
     }
 
-    /// The rack of `drive`, if the operator named one. A third-party box has none.
+    /// The rack of `drive`, if the operator named one. An external target has no rack.
     #[must_use]
     pub fn rack(&self, drive: &Drive) -> Option<&str> {
         match &drive.home {
@@ -785,7 +792,7 @@ impl ClusterMap {
         }
     }
 
-    /// Dead incarnations still on record as registered with `drive`: to be fenced there by whoever reaches it.
+    /// Returns the dead incarnations that are still recorded as registered with `drive`, and so must be fenced there.
     pub fn fences_due(&self, drive: DriveId) -> impl Iterator<Item = &Incarnation> {
         self.drives
             .get(&drive)
@@ -796,7 +803,7 @@ impl ClusterMap {
             .filter(|incarnation| incarnation.state == IncarnationState::Dead)
     }
 
-    /// The volumes that `incarnation` owns, by whatever phase.
+    /// Returns the volumes that `incarnation` owns, in any phase.
     pub fn owned_by(&self, incarnation: IncarnationId) -> impl Iterator<Item = &Volume> {
         self.volumes.values().filter(move |volume| {
             volume

@@ -1,4 +1,4 @@
-//! What agents tell the leader every few seconds, outside the log. A new leader starts without reports.
+//! The reports that agents send to the leader every second, outside the Raft log. A new leader starts without reports.
 //!
 //! Reports steer policies and describe health. No safety rests on them. Every field has a default, so that agents of
 //! different releases understand each other.
@@ -25,51 +25,52 @@ pub const FAILOVER_MAX: Duration = Duration::from_secs(5);
 /// The current report of each node's live incarnation.
 pub type Reports = BTreeMap<NodeId, AgentReport>;
 
-/// The view of one agent.
+/// One agent's report on itself, its volumes and the drives.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct AgentReport {
     /// The sender.
     pub incarnation: IncarnationId,
-    /// How the cluster's drives work for it.
+    /// How well the cluster's drives work for this agent.
     #[serde(default)]
     pub drives: DriveObservations,
-    /// The volumes that it serves.
+    /// The volumes that the agent serves.
     #[serde(default)]
     pub volumes: BTreeMap<VolumeId, VolumeReport>,
-    /// The agent itself.
+    /// The agent's release and resources.
     #[serde(default)]
     pub agent: AgentStatus,
-    /// The drives that its map had out of service when it assessed its volumes.
+    /// The drives that were out of service in the agent's map when it assessed its volumes.
     #[serde(default)]
     pub missing_drives: BTreeSet<DriveId>,
-    /// Volumes of any owner that it has seen unserved for longer than [`FAILOVER_MAX`].
+    /// The volumes, of any owner, that the agent has seen unserved for longer than [`FAILOVER_MAX`].
     #[serde(default)]
     pub unserved: BTreeSet<VolumeId>,
-    /// Whether hosts of its volumes have been busy in the last second.
+    /// Whether hosts of the agent's volumes have been busy in the last second.
     #[serde(default)]
     pub hosts_active: bool,
-    /// Whether it is handing its volumes over before it exits.
+    /// Whether the agent is handing its volumes over before it exits.
     #[serde(default)]
     pub stopping: bool,
     /// Volumes of any owner to which a host is connected on this node. Forwarding agents do not count.
     #[serde(default)]
     pub connected_volumes: BTreeSet<VolumeId>,
-    /// For volumes of any owner: the present epoch, and the commands that hosts have sent to this node in it.
+    /// For volumes of any owner: the present epoch, and the number of commands that hosts have sent to this node in that
+    /// epoch.
     #[serde(default)]
     pub host_commands: BTreeMap<VolumeId, (Epoch, u64)>,
     /// The cluster keys that volumes need and this agent does not have.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub missing_keys: BTreeSet<String>,
-    /// The cluster keys that it has in memory, and would not find again after a restart.
+    /// The cluster keys that the agent has only in memory, and would lose in a restart.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unstored_keys: BTreeSet<String>,
-    /// The other nodes that it probes.
+    /// The results of the agent's probes of other nodes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub links: BTreeMap<NodeId, Link>,
 }
 
-/// Fills each volume's [`VolumeReport::commands_by_node`] from the reports of all nodes. An owner cannot tell the nodes
-/// that forward to it apart, since they connect in the hosts' names.
+/// Fills each volume's [`VolumeReport::commands_by_node`] from the reports of all nodes. An owner cannot tell its forwarders
+/// apart, since they connect under the hosts' identities.
 pub fn collect_host_commands(reports: &mut Reports) {
     let mut counts: BTreeMap<(VolumeId, Epoch), BTreeMap<NodeId, u64>> = BTreeMap::new();
     for (node, report) in &*reports {
@@ -88,35 +89,35 @@ pub fn collect_host_commands(reports: &mut Reports) {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AgentStatus {
-    /// Its version and commit.
+    /// The agent's version and commit.
     pub version: String,
-    /// The highest level that its release supports.
+    /// The highest level that the agent's release supports.
     pub max_level: Level,
-    /// Free space in its data directory, if the file system tells.
+    /// The free space in the agent's data directory, if the file system reports it.
     pub data_dir_free_bytes: Option<u64>,
-    /// Why its Raft member has stopped, if it has.
+    /// Why the agent's Raft member has stopped, if it has.
     pub raft_error: Option<String>,
-    /// What keeps it from using RDMA, if its configuration or an external drive needs that.
+    /// Why the agent cannot use RDMA, if its configuration or an external drive needs RDMA.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rdma_error: Option<String>,
     /// The vital task that has failed and the reason, while the agent waits to restart.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failed_task: Option<String>,
-    /// Its server's clock, in seconds since 1970. The leader adds the report's age.
+    /// The server's clock, in seconds since 1970. The leader adds the report's age.
     pub clock: Option<u64>,
-    /// The names of the backup repositories in its configuration.
+    /// The names of the backup repositories in the agent's configuration.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub repositories: BTreeSet<String>,
-    /// The filters of its program.
+    /// The filters in the agent's binary.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub filters: BTreeSet<weft_proto::filter::FilterId>,
-    /// Why it cannot create some of them with the parameters of volumes, by their text form.
+    /// The filters that the agent cannot create with a volume's parameters: the error, by the filter's text form.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub failing_filters: BTreeMap<String, String>,
 }
 
 impl AgentReport {
-    /// Returns a report with nothing in it.
+    /// Returns an empty report.
     #[must_use]
     pub fn new(incarnation: IncarnationId) -> Self {
         Self {
@@ -149,27 +150,27 @@ impl AgentReport {
     }
 }
 
-/// How the cluster's drives work for one agent.
+/// How well the cluster's drives work for one agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DriveObservations {
     /// Drives with a band of a volume that the agent serves.
     pub used: BTreeSet<DriveId>,
-    /// Drives that have not confirmed its registration for some seconds.
+    /// Drives that have not confirmed the agent's registration for some seconds.
     pub unreachable: BTreeSet<DriveId>,
     /// Drives whose reads or writes fail or hang.
     pub failing: BTreeSet<DriveId>,
     /// Drives that are far slower than their peers.
     pub slow: BTreeSet<DriveId>,
-    /// Devices of its own server that it refuses to use.
+    /// Local devices that the agent refuses to use.
     pub left_out: Vec<LeftOutDevice>,
-    /// What the SMART data of its own server's drives warns of.
+    /// The SMART warnings of local drives.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub smart_warnings: BTreeMap<DriveId, String>,
-    /// Why drives of its own server do not have the class or the indirection unit that they were given.
+    /// Why local drives do not have the class or the indirection unit that they were given.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub refused_media: BTreeMap<DriveId, String>,
-    /// The bytes that its own server's drives are written in a day.
+    /// The bytes written to each local drive per day.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub written_per_day: BTreeMap<DriveId, u64>,
 }
@@ -178,11 +179,11 @@ pub struct DriveObservations {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LeftOutDevice {
-    /// Its path on the agent's server.
+    /// The device's path on the agent's server.
     pub path: String,
-    /// The drive of this server that is missing because of it.
+    /// The drive of this server that is missing as a result.
     pub drive: Option<DriveId>,
-    /// Why, and the way out.
+    /// Why the device is refused, and the remedy.
     pub reason: String,
 }
 
@@ -198,7 +199,7 @@ pub struct VolumeReport {
     pub redundancy: Redundancy,
     /// The data that is left to move.
     pub healing: HealingProgress,
-    /// Host commands of this epoch, by the node through which they came.
+    /// The number of host commands in this epoch, by the node through which they came.
     pub commands_by_node: BTreeMap<NodeId, u64>,
     /// Host I/O over the last few seconds.
     pub io: IoRates,
@@ -206,26 +207,26 @@ pub struct VolumeReport {
     pub healing_bytes_per_second: u64,
     /// An estimate of the host data, after compression and without parity.
     pub stored_bytes: u64,
-    /// The same before compression.
+    /// The host data before compression.
     pub logical_bytes: u64,
-    /// Drive space of its bands, with parity and garbage.
+    /// The drive space of the volume's bands, with parity and garbage.
     pub allocated_bytes: u64,
-    /// The part of that which its live data takes. 0 from an older release.
+    /// The part of `allocated_bytes` that live data takes. An older release reports 0.
     pub live_bytes: u64,
-    /// Whether its hosts have been waiting for a band.
+    /// Whether host writes have been waiting for a band.
     pub waits_for_space: bool,
-    /// Rises whenever it gets a band, or does work that may free one.
+    /// A counter that rises whenever hosts get a band, or the engine does work that may free a band.
     pub space_progress: u64,
-    /// Whether it has refused a write with Capacity Exceeded in the last few seconds.
+    /// Whether the engine has refused a write with Capacity Exceeded in the last few seconds.
     pub out_of_space: bool,
-    /// It is encrypted, and the owner lacks its key.
+    /// The volume is encrypted, and the owner lacks its key.
     pub is_locked: bool,
-    /// Why the owner cannot run its filters, and so refuses its commands.
+    /// Why the owner cannot run the volume's filters, and so refuses host commands.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub filter_error: Option<String>,
     /// Commands that have waited for a limit or for their share, in this epoch.
     pub delayed_commands: u64,
-    /// What it has written to its two tiers in this epoch, if it has two.
+    /// Bytes written to each tier in this epoch. Zero without a fast pool.
     #[serde(skip_serializing_if = "crate::map::is_default")]
     pub written: TierWrites,
 }
@@ -274,22 +275,22 @@ impl IoRates {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HealingProgress {
-    /// On drives that have failed or are out.
+    /// Chunks on drives that have failed or are out.
     pub rebuild_bytes: u64,
-    /// On drives that are being drained.
+    /// Chunks on drives that are being drained.
     pub drain_bytes: u64,
-    /// In bands of another geometry.
+    /// Chunks of bands that have another geometry than the volume.
     pub reencode_bytes: u64,
-    /// Planned moves from full drives to empty ones. An estimate, since other owners move chunks too.
+    /// Chunks that are planned to move from full drives to empty drives. An estimate, since other owners move chunks too.
     pub rebalance_bytes: u64,
-    /// Moved in this epoch so far, for any of these reasons.
+    /// Chunks moved so far in this epoch, for any of these reasons.
     pub done_bytes: u64,
     /// Why some of the remaining data cannot move now.
     pub blocked: Option<Blocked>,
 }
 
 impl HealingProgress {
-    /// Returns all that is left to move.
+    /// Returns the total that is left to move.
     #[must_use]
     pub fn remaining_bytes(&self) -> u64 {
         self.rebuild_bytes + self.drain_bytes + self.reencode_bytes + self.rebalance_bytes

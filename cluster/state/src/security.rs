@@ -1,8 +1,8 @@
 //! Who may call a secure cluster (`docs/design/security.md`). Level 4.
 //!
-//! The state registers the public key of every node, credential and join token. Keys and certificates are opaque bytes
-//! here: the leader signs them with `weft-security` and proposes the result. The [`TrustList`] is public, and every
-//! agent keeps a copy. The map has only its version.
+//! The state registers the public key of every node, credential and join token. Keys and certificates are opaque bytes here:
+//! the leader signs them with `weft-security` and proposes the result. The [`TrustList`] is public, and every agent keeps a
+//! copy. The cluster map has only the list's version and phase.
 
 mod admission;
 mod commands;
@@ -36,16 +36,16 @@ pub const CREDENTIAL_LIFETIME_SECONDS: u64 = 365 * DAY;
 
 const DAY: u64 = 86_400;
 
-/// How far a cluster is on its way from open to secure. It advances when every node has confirmed it.
+/// The phase of a cluster's transition from open to secure. The cluster advances when every node has confirmed the phase.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// Nobody has a certificate.
+    /// No certificates have been issued.
     #[default]
     Open,
     /// Agents get certificates, and accept connections with and without TLS.
     Enrolling,
-    /// Each agent checks that it reaches all others securely.
+    /// Each agent checks that it can reach all other agents securely.
     Checking,
     /// Agents connect securely, and replace their other connections.
     Switching,
@@ -70,14 +70,14 @@ impl Phase {
 /// What the cluster map says about security.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
-    /// As in the trust list.
+    /// The trust list's phase.
     pub phase: Phase,
     /// The trust list's version.
     pub version: u64,
 }
 
 impl Summary {
-    /// Whether the cluster has never begun to be secure.
+    /// Whether the transition to a secure cluster has never started.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.phase == Phase::Open
@@ -87,7 +87,7 @@ impl Summary {
 /// What the holder of a credential may do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
-    /// Everything but what agents do.
+    /// Everything except the calls that are reserved for agents.
     Administrator,
     /// Read the cluster's state, without secrets.
     ReadOnly,
@@ -144,40 +144,41 @@ impl fmt::Debug for AuthorityKey {
 /// A certificate authority of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Authority {
-    /// Counts the cluster's authorities, from 1.
+    /// The authority's number. A cluster numbers its authorities from 1.
     pub number: u32,
-    /// Its self-signed certificate, in DER.
+    /// The authority's self-signed certificate, in DER.
     pub certificate: Vec<u8>,
-    /// The certificates that lead from each earlier authority to this one, for those who know only an earlier one.
+    /// The certificates that lead from each earlier authority to this one, for peers that trust only an earlier authority.
     pub cross_certificates: Vec<Vec<u8>>,
-    /// Somebody outside the cluster may have its key. Its certificates count only for registered keys then.
+    /// Whether the private key may be known outside the cluster. The authority's certificates then count only for registered
+    /// keys.
     pub is_exposed: bool,
 }
 
-/// A certificate and what it says. Times count seconds since 1970.
+/// A certificate and its issuer and validity. Times count seconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
-    /// The certificate.
+    /// The certificate, in DER.
     pub der: Vec<u8>,
-    /// The number of the authority that has signed it.
+    /// The number of the authority that has signed the certificate.
     pub authority: u32,
-    /// When it was signed.
+    /// When the certificate was signed.
     pub issued_at: u64,
-    /// When it expires.
+    /// When the certificate expires.
     pub expires_at: u64,
-    /// It is a credential's, and its lifetime has passed by the cluster's [uptime](crate::time). Level 7.
+    /// Set on a credential's certificate once its lifetime has passed by the cluster's [uptime](crate::time). Level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_ended: bool,
 }
 
 impl Certificate {
-    /// Whether it has expired by either of the cluster's clocks.
+    /// Whether the certificate has expired by the cluster time or by the uptime.
     #[must_use]
     pub fn is_expired(&self, unix_now: u64) -> bool {
         self.has_ended || self.expires_at <= unix_now
     }
 
-    /// Whether less than `thirds` thirds of its lifetime are left.
+    /// Whether less than `thirds` thirds of the certificate's lifetime are left.
     #[must_use]
     pub fn has_less_left_than(&self, thirds: u64, unix_now: u64) -> bool {
         let lifetime = self.expires_at.saturating_sub(self.issued_at);
@@ -188,7 +189,7 @@ impl Certificate {
 /// A registered key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holder {
-    /// It stays the same when the certificate is renewed.
+    /// The public key, which stays the same when the certificate is renewed.
     pub key: PublicKey,
     /// The latest certificate. `None` until the leader has signed one.
     pub certificate: Option<Certificate>,
@@ -197,28 +198,28 @@ pub struct Holder {
 /// The credential of a person or a program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
-    /// Its key and certificate.
+    /// The credential's key and certificate.
     pub holder: Holder,
-    /// What it may do.
+    /// What the credential's holder may do.
     pub role: Role,
-    /// The lifetime of each of its certificates.
+    /// The lifetime of each of the credential's certificates.
     pub lifetime_seconds: u64,
-    /// Whether its holder may extend it.
+    /// Whether the holder may renew the certificate.
     pub renews: bool,
 }
 
-/// Lets one node join.
+/// A join token, which lets one node join the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     /// The key that is derived from the token's secret.
     pub key: PublicKey,
-    /// When it expires, in seconds since 1970.
+    /// When the token expires, in seconds since 1970.
     pub expires_at: u64,
-    /// The node that has used it, which may repeat its request.
+    /// The node that has used the token. That node may repeat its request.
     pub used_by: Option<NodeId>,
 }
 
-/// The authorities and the registered keys. It has no secret.
+/// The authorities and the registered keys. The list contains no secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TrustList {
@@ -230,7 +231,7 @@ pub struct TrustList {
     pub phase: Phase,
     /// The nodes that have confirmed the phase.
     pub confirmed: BTreeSet<NodeId>,
-    /// Oldest first. The last one signs.
+    /// The trusted authorities, oldest first. The last authority signs new certificates.
     pub authorities: Vec<Authority>,
     /// The lifetime of nodes' certificates.
     pub node_lifetime_seconds: u64,
@@ -240,7 +241,7 @@ pub struct TrustList {
     pub credentials: BTreeMap<String, Grant>,
     /// The join tokens, by ID.
     pub tokens: BTreeMap<String, Token>,
-    /// An administrator has confirmed that no program holds the certificate of an authority below this one. Level 7.
+    /// An administrator has confirmed that no program holds the certificate of an authority with a lower number. Level 7.
     #[serde(skip_serializing_if = "crate::map::is_default")]
     pub programs_authority: u32,
 }
@@ -269,8 +270,8 @@ impl TrustList {
         found.map(|(id, token)| (id.as_str(), token))
     }
 
-    /// Returns the nodes whose certificate is missing, of a former authority, past a third of its lifetime, from
-    /// the future, or longer than certificates should be now.
+    /// Returns the nodes that need a new certificate: theirs is missing, is signed by a former authority, is past a third of
+    /// its lifetime, is dated in the future, or has another lifetime than `node_lifetime_seconds`.
     pub fn nodes_due(&self, unix_now: u64) -> impl Iterator<Item = NodeId> {
         let current = self.authority().map(|authority| authority.number);
         let is_due = move |certificate: &Certificate| {
@@ -290,9 +291,9 @@ impl TrustList {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Security {
-    /// What every agent gets.
+    /// The public part, of which every agent gets a copy.
     pub trust: TrustList,
-    /// The keys of the trusted authorities, by number. No call returns them.
+    /// The private keys of the trusted authorities, by number. No call returns them.
     pub keys: BTreeMap<u32, AuthorityKey>,
     /// When credentials and tokens end at the latest. Level 7.
     #[serde(skip_serializing_if = "Deadlines::is_empty")]
@@ -300,7 +301,7 @@ pub struct Security {
 }
 
 impl Security {
-    /// Whether the cluster has never begun to be secure.
+    /// Whether the transition to a secure cluster has never started.
     #[must_use]
     pub fn is_unused(&self) -> bool {
         self.trust.version == 0

@@ -1,7 +1,7 @@
 //! The data services of a volume: snapshots, its base if it is a clone, its key, compression, limits, reservations,
 //! and the trash. Level 5.
 //!
-//! The state holds what was asked for, and the volume's owner carries it out and confirms it. Nothing here knows where
+//! The state holds the requests, and the volume's owner carries them out and confirms them. This module does not know where
 //! data lies. `docs/design/snapshots.md`.
 
 mod backups;
@@ -64,72 +64,72 @@ use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Services {
-    /// From the oldest to the newest.
+    /// The snapshots, from the oldest to the newest.
     pub snapshots: BTreeMap<SnapshotId, Snapshot>,
     /// The number of the last snapshot that was asked for.
     pub last_snapshot: u64,
-    /// By their interval in seconds.
+    /// The snapshot schedules, by their interval in seconds.
     pub schedules: BTreeMap<u64, Schedule>,
     /// The last revert that was asked for.
     pub revert: Option<Revert>,
-    /// The snapshot that it is a clone of, until it is flattened.
+    /// The snapshot that the volume is a clone of, until the clone is flattened.
     pub base: Option<Base>,
-    /// Its key, if it is encrypted.
+    /// The wrapped key of an encrypted volume.
     pub key: Option<WrappedKey>,
-    /// The cluster key that wrapped it before, while its root may still have that wrapping.
+    /// The cluster key that wrapped `key` before, for as long as the volume's root may still have that wrapping.
     pub previous_cluster_key: Option<String>,
     /// The codec of new writes.
     pub compression: Compression,
-    /// It has had a codec, so its map may be large for the space that it takes.
+    /// The volume has had a codec, so its page map may be large for the space that its data takes.
     pub was_compressed: bool,
-    /// Its limits and its weight.
+    /// The volume's limits and weight.
     pub qos: Qos,
-    /// Those that an administrator has set, and a volume operator cannot exceed. Level 7.
+    /// The limits and weight that an administrator has set, and that a volume operator cannot exceed. Level 7.
     #[serde(skip_serializing_if = "crate::map::is_default")]
     pub qos_ceiling: PartialQos,
-    /// What its hosts have registered and reserved.
+    /// The NVMe registrations and the reservation of the volume's hosts.
     #[serde(skip_serializing_if = "Reservations::is_unused")]
     pub reservations: Reservations,
-    /// It was deleted, and can be brought back.
+    /// Set while the volume is in the trash, from where it can be restored.
     pub trashed: Option<Trashed>,
-    /// An import or a restore has not finished it. Level 7.
+    /// Set while an import or a restore has not finished writing the volume. Level 7.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub filling: Option<Filling>,
-    /// Its own schedules of backups, by repository. Level 7.
+    /// The volume's own backup schedules, by repository. Level 7.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub backup_schedules: BTreeMap<String, BackupSchedule>,
-    /// The results of those and of its pool's, by repository. Level 7.
+    /// The results of all backup schedules that cover the volume, by repository. Level 7.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub backups: BTreeMap<String, BackupStatus>,
-    /// Its labels. Level 7.
+    /// The volume's labels. Level 7.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: Labels,
-    /// The intervals of those `schedules` that it has from selectors. Level 7.
+    /// The intervals of the `schedules` that come from selectors. Level 7.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub selected_schedules: BTreeSet<u64>,
-    /// The selectors with backups that it has matched and no longer does. Their retention still holds. Level 7.
+    /// The selectors with backup schedules that the volume no longer matches. Their retention still applies. Level 7.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub former_selectors: BTreeSet<Selector>,
-    /// It is the store of its pool's shared blocks. Level 7.
+    /// Set if the volume is the store of its pool's shared blocks. Level 7.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub store: Option<Store>,
-    /// Its part in de-duplication. Level 7.
+    /// The volume's part in de-duplication. Level 7.
     #[serde(skip_serializing_if = "crate::map::is_default")]
     pub sharing: Sharing,
-    /// Its filters, from the host's side down. They never change. Level 7.
+    /// The volume's filters, from the host's side down. They never change. Level 7.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub filters: Vec<FilterSpec>,
 }
 
 impl Services {
-    /// Whether the volume has never used any of them.
+    /// Whether the volume has never used a data service.
     #[must_use]
     pub fn is_unused(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Returns them as a root records them. A root does not follow the progress of snapshots: after a
-    /// recovery the owner confirms each snapshot that it finds, and gives up the others.
+    /// Returns the services as a root records them. A root does not follow the progress of snapshots: after a recovery the
+    /// owner confirms each snapshot that it finds, and aborts the others.
     #[must_use]
     pub fn for_root(&self) -> Self {
         let mut services = self.clone();
@@ -179,7 +179,7 @@ pub enum ServiceCommand {
         epoch: Epoch,
         snapshot: SnapshotId,
     },
-    /// The owner cannot take the snapshot. Its whole group is given up.
+    /// The owner cannot take the snapshot. The snapshot's whole group is aborted.
     AbortSnapshot {
         volume: VolumeId,
         epoch: Epoch,
@@ -187,7 +187,7 @@ pub enum ServiceCommand {
     },
     /// Deletes a snapshot that has no clones.
     DeleteSnapshot { volume: VolumeId, snapshot: SnapshotId },
-    /// Lets a host read a snapshot, or no longer.
+    /// Allows or forbids a host to read a snapshot.
     SetSnapshotHost {
         volume: VolumeId,
         snapshot: SnapshotId,
@@ -198,7 +198,7 @@ pub enum ServiceCommand {
     Revert {
         volume: VolumeId,
         snapshot: SnapshotId,
-        /// Drawn by the proposer, and not 0.
+        /// The request ID, drawn by the proposer. Never 0.
         request: u64,
     },
     /// The owner has published a root with the revert.
@@ -218,12 +218,12 @@ pub enum ServiceCommand {
         volume: VolumeId,
         snapshot: SnapshotId,
         new: Box<NewVolume>,
-        /// The clone's own. Required if the snapshot is encrypted.
+        /// The clone's own key. Required if the snapshot is encrypted.
         key: Option<WrappedKey>,
     },
     /// Adds an encrypted volume. Replies [`Reply::Volume`].
     CreateEncrypted { new: Box<NewVolume>, key: WrappedKey },
-    /// Has all owners wrap their volumes' keys with this cluster key.
+    /// Makes all owners wrap their volumes' keys with this cluster key.
     SetClusterKey { id: String },
     /// The owner has wrapped the volume's key with the current cluster key.
     Rewrap {
@@ -237,7 +237,7 @@ pub enum ServiceCommand {
         epoch: Epoch,
         key: WrappedKey,
     },
-    /// Has a clone copy what it reads from its base.
+    /// Makes a clone copy the blocks that it still reads from its base.
     Flatten { volume: VolumeId },
     /// The owner has published a root that needs no base.
     ConfirmFlatten { volume: VolumeId, epoch: Epoch },
@@ -254,7 +254,7 @@ pub enum ServiceCommand {
     SetReservations {
         volume: VolumeId,
         epoch: Epoch,
-        /// One above that of the table that it was applied to.
+        /// One above the serial number of the table to which the command was applied.
         serial: u64,
         table: ReservationTable,
         notices: Vec<Notice>,
@@ -269,9 +269,9 @@ pub enum ServiceCommand {
     },
     /// Brings a volume back from the trash.
     Restore { volume: VolumeId, name: String },
-    /// Deletes a volume for good, unless it has been brought back.
+    /// Deletes a volume in the trash for good, unless it has been restored.
     Purge { volume: VolumeId },
-    /// Changes the limits and the weight that it has a value for. Level 7.
+    /// Changes the limits and the weight for which a value is given. Level 7.
     ChangeQos {
         volume: VolumeId,
         max_iops: Option<u64>,
@@ -358,7 +358,7 @@ impl ServiceCommand {
         }
     }
 
-    /// Returns [`Command::sender`].
+    /// Implements [`Command::sender`] for service commands.
     pub(crate) fn sender(&self) -> Option<Sender> {
         match self {
             Self::HoldSnapshot { .. }
@@ -484,7 +484,7 @@ impl ClusterState {
         self.check_readable(id)
     }
 
-    /// Does [`Self::check_usable`], but accepts a volume in the trash.
+    /// Like [`Self::check_usable`], but accepts a volume in the trash.
     fn check_readable(&self, id: VolumeId) -> Result<&Volume, Refusal> {
         let volume = self.volume(id)?;
         let name = &volume.name;
@@ -499,9 +499,9 @@ impl ClusterState {
 }
 
 impl ClusterMap {
-    /// Returns what the leader has to do at `unix_now`: scheduled snapshots, their retention, the purge of the trash,
-    /// and de-duplication.
-    /// A command that does not take effect is returned again by the next call.
+    /// Returns the commands that the leader has to propose at `unix_now`: for scheduled snapshots and their retention, the
+    /// purge of the trash, unused temporary snapshots, the tracking of backups, and de-duplication. A command that does not
+    /// take effect is returned again by the next call.
     #[must_use]
     pub fn due_services(&self, unix_now: u64) -> Vec<Command> {
         let commands = self
@@ -535,7 +535,7 @@ impl ClusterMap {
         !self.supports(Feature::Uptime) || end.is_some_and(|end| end <= self.uptime)
     }
 
-    /// Returns the volumes that are not being deleted. Those in the trash are among them.
+    /// Returns the volumes that are not being deleted, including the volumes in the trash.
     pub fn existing_volumes(&self) -> impl Iterator<Item = &Volume> {
         let volumes = self.volumes.values();
         volumes.filter(|volume| !matches!(volume.phase, Phase::Deleting { .. }))
@@ -547,7 +547,8 @@ fn conflict(message: String) -> Refusal {
     Refusal::Conflict(message)
 }
 
-/// Data services exist only from level 5 on, and hosts use nothing that is incomplete, being reverted or in the trash.
+/// Checks the invariants of data services. Above all, they exist only from level 5 on, and hosts use no volume that is
+/// unfinished, being reverted or in the trash.
 #[must_use]
 pub fn services_are_consistent(state: &ClusterState) -> Vec<Violation> {
     let mut violations = Vec::new();
@@ -603,7 +604,8 @@ pub fn services_are_consistent(state: &ClusterState) -> Vec<Violation> {
     violations
 }
 
-/// A volume never loses its base, or a snapshot of a store that it holds. Only a recovery can bring one back without it.
+/// Checks that no volume loses its base, or a store's snapshot that it holds. Only a recovery can restore a volume without
+/// them.
 #[must_use]
 pub fn bases_outlive_their_clones(before: &ClusterState, after: &ClusterState) -> Vec<Violation> {
     let clones = after.map.existing_volumes();

@@ -1,7 +1,7 @@
 //! Fast pools, and moves of volumes between pools (`docs/design/tiers.md`). Level 7.
 //!
-//! A band does not name its pool. It is in the pool of its volume, or in the fast pool, if that takes all its drives. Any
-//! other band is *displaced*, and the volume's owner relocates it.
+//! A band does not name its pool. A band belongs to its volume's pool, or to the fast pool, if that pool uses all the band's
+//! drives. Any other band is *displaced*, and the volume's owner relocates it.
 
 mod checks;
 mod commands;
@@ -25,9 +25,9 @@ pub(crate) use spread::spreads_are_current;
 /// The fast pool of a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FastPool {
-    /// That pool. Its default geometry is that of the fast tier.
+    /// The fast pool's ID. Its default geometry is the geometry of the fast tier.
     pub pool: PoolId,
-    /// The operator has accepted that it survives fewer failures than the volumes would without it.
+    /// The operator has accepted that the fast pool survives fewer failures than the volumes would without it.
     pub may_be_weaker: bool,
 }
 
@@ -40,29 +40,29 @@ pub struct Placement {
     pub geometry: Geometry,
 }
 
-/// Where the bands of a volume lie, besides its own pool.
+/// The pools other than its own in which a volume has or gets bands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VolumeTiers {
     /// The fast tier of the present epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fast: Option<Placement>,
-    /// The pool that it gets with its next epoch.
+    /// The pool that the volume gets with its next epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_pool: Option<PoolId>,
-    /// Where it was before the move that is in progress.
+    /// The volume's pool and geometry before the move that is in progress.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub origin: Option<Placement>,
-    /// Some of its bands are displaced.
+    /// Some of the volume's bands are displaced.
     #[serde(skip_serializing_if = "is_default")]
     pub is_displaced: bool,
-    /// It has been in another pool, whose drives may still have old roots.
+    /// The volume has been in another pool, whose drives may still have old roots.
     #[serde(skip_serializing_if = "is_default")]
     pub was_moved: bool,
 }
 
 impl VolumeTiers {
-    /// Whether it may have bands outside its own pool.
+    /// Whether the volume may have bands outside its own pool.
     #[must_use]
     pub fn is_spread(&self) -> bool {
         self.fast.is_some() || self.is_displaced
@@ -70,7 +70,7 @@ impl VolumeTiers {
 }
 
 impl Volume {
-    /// Returns where its new bands of `tier` go, if it has that tier.
+    /// Returns the pool and the geometry of the volume's new bands in `tier`, if the volume has that tier.
     #[must_use]
     pub fn placement(&self, tier: Tier) -> Option<Placement> {
         match tier {
@@ -82,7 +82,8 @@ impl Volume {
         }
     }
 
-    /// Returns the geometry that it gets in `pool` by default: the pool's, or its own if it is there or comes from there.
+    /// Returns the volume's default geometry in `pool`. A volume keeps its geometry in a pool that it is in, moves to or is
+    /// moving from. In any other pool it gets that pool's default.
     #[must_use]
     pub fn geometry_in(&self, pool: &Pool) -> Geometry {
         let mut known = [Some(self.next_placement()), self.tiers.origin]
@@ -93,7 +94,7 @@ impl Volume {
             .map_or(pool.geometry, |known| known.geometry)
     }
 
-    /// Returns its own pool and geometry from its next epoch on.
+    /// Returns the volume's own pool and geometry from its next epoch on.
     #[must_use]
     pub fn next_placement(&self) -> Placement {
         Placement {
@@ -110,7 +111,7 @@ impl ClusterMap {
         self.resolve(volume.placement(tier)?)
     }
 
-    /// Does [`Self::tier`] for a request for bands.
+    /// Like [`Self::tier`], but returns a refusal for a request for bands if the tier or its pool does not exist.
     pub(crate) fn granting_pool(&self, volume: &Volume, tier: Tier) -> Result<(&Pool, Geometry), Refusal> {
         let placement = volume
             .placement(tier)
@@ -125,7 +126,7 @@ impl ClusterMap {
             .filter_map(|tier| self.tier(volume, tier))
     }
 
-    /// Does [`Self::tiers`], and adds the tiers of the next epoch that differ. A failover starts that epoch.
+    /// Like [`Self::tiers`], but adds the tiers of the next epoch that differ, since a failover starts that epoch.
     #[must_use]
     pub fn present_and_next_tiers(&self, volume: &Volume) -> Vec<(&Pool, Geometry)> {
         let all = [
@@ -167,7 +168,7 @@ impl ClusterMap {
             .find(|tier| self.tier(volume, *tier).is_some_and(|(pool, _)| holds_band(pool)))
     }
 
-    /// Returns the pool and the geometry by which `band` is judged and rebuilt. For a displaced band they are the volume's.
+    /// Returns the pool and the geometry by which `band` is judged and rebuilt. A displaced band uses the volume's own pool.
     ///
     /// # Errors
     /// The map lacks the pool.
@@ -192,8 +193,8 @@ impl ClusterMap {
         pools.filter(move |pool| pool.fast_pool.is_some_and(|own| own.pool == fast))
     }
 
-    /// Returns the fast tier that `volume` gets with its next epoch. It gets none while the fast pool takes no writes,
-    /// unless its own pool is zoned.
+    /// Returns the fast tier that `volume` gets with its next epoch. While the fast pool cannot take writes, the volume gets
+    /// no fast tier, unless its own pool is zoned.
     #[must_use]
     pub fn next_fast_tier(&self, volume: &Volume) -> Option<Placement> {
         let own = self.pools.get(&volume.next_placement().pool)?;
@@ -217,7 +218,7 @@ impl ClusterMap {
     pub(crate) fn takes_writes(&self, pool: &Pool, geometry: Geometry) -> bool {
         let m = usize::from(geometry.m);
         let drives = self.installed_drives(pool).filter(|drive| self.in_service(drive));
-        // This ends early in a large cluster.
+        // The search stops at m + 1 domains, so it is short in a large cluster.
         let mut domains = BTreeSet::new();
         let mut distinct = drives
             .clone()
@@ -229,8 +230,8 @@ impl ClusterMap {
                 > m
     }
 
-    /// Whether the present epoch of `volume` cannot write, and its next one could. A handover may need a write, and then only
-    /// a takeover starts that epoch.
+    /// Whether the present epoch of `volume` cannot write, while its next epoch could. A handover may need a write, and then
+    /// only a takeover can start the next epoch.
     pub(crate) fn only_next_epoch_can_write(&self, volume: &Volume) -> bool {
         let takes_writes = |(pool, geometry)| self.takes_writes(pool, geometry);
         self.awaits_epoch(volume)

@@ -1,7 +1,7 @@
 //! The leader's decisions to move volumes between live owners. Pure: the time and the reports come in with each call.
 //!
-//! In order of precedence, a volume leaves a draining node, returns to the node that it is pinned to, follows its hosts,
-//! and is spread to a node with fewer volumes. `docs/design/metadata.md`, "Owners".
+//! In order of precedence, a volume leaves a draining node, leaves an owner that cannot run its filters, returns to the node
+//! that it is pinned to, follows its hosts, and is spread to a node with fewer volumes. `docs/design/metadata.md`, "Owners".
 
 #[cfg(test)]
 mod tests;
@@ -23,7 +23,7 @@ use tracked::Tracked;
 /// An agent gets volumes once it has reported for this long, and a volume stays with a new owner for as long. Guessed:
 /// longer than a planned stop takes, and than an agent in a crash loop lives.
 pub const SETTLE_TIME: Duration = Duration::from_secs(30);
-/// The same for volumes that leave a draining node, for which an operator waits.
+/// The settling time for volumes that leave a draining or unfit owner. It is short, because an operator waits for a drain.
 const DRAIN_SETTLE_TIME: Duration = Duration::from_secs(3);
 /// Moves in flight at a time. Each pauses its volume's I/O briefly.
 pub const MOVES_MAX: usize = 4;
@@ -40,7 +40,7 @@ pub struct Move {
 }
 
 impl Move {
-    /// Returns the command that requests it.
+    /// Returns the command that requests the move.
     #[must_use]
     pub fn command(self) -> Command {
         Command::RequestMove {
@@ -53,7 +53,7 @@ impl Move {
 /// The timers of one leadership. A new leader starts them again, and so moves nothing at first.
 #[derive(Debug, Default)]
 pub struct OwnerPolicy {
-    /// Since when each agent has reported without a sign of stopping.
+    /// The time since which each agent has reported without announcing a stop.
     steady_since: BTreeMap<IncarnationId, Duration>,
     volumes: BTreeMap<VolumeId, Tracked>,
 }
@@ -61,11 +61,11 @@ pub struct OwnerPolicy {
 /// A node whose agent reports.
 struct Agent<'a> {
     report: &'a AgentReport,
-    /// How long it has been steady. `None` if it takes no volumes.
+    /// How long the agent has reported without announcing a stop. `None` if its node takes no volumes.
     steady_for: Option<Duration>,
-    /// The drives in service that it cannot use.
+    /// The drives in service that the agent cannot use.
     unusable: BTreeSet<DriveId>,
-    /// The volumes that it owns once the requested moves are done.
+    /// The number of volumes that the agent owns once the requested moves are done.
     volumes: usize,
 }
 
@@ -76,9 +76,9 @@ struct Movable<'a> {
     volume: &'a Volume,
     owner: NodeId,
     health: VolumeHealth,
-    /// Its owner lacks its key.
+    /// The owner lacks the volume's key.
     is_locked: bool,
-    /// Its owner cannot run its filters.
+    /// The owner cannot run the volume's filters.
     lacks_filter: bool,
     tracked: &'a Tracked,
 }
@@ -226,7 +226,7 @@ fn next_move(now: Duration, map: &ClusterMap, agents: &Agents, movable: &[Movabl
             .is_some_and(|node| node.draining || node.witness)
     };
     let settled = || movable.iter().filter(|movable| movable.tracked.is_settled(now));
-    // A volume with no failure to spare has better things to do.
+    // Optional moves skip a volume with no failure to spare, so that they do not interrupt its healing.
     let optional = || {
         settled().filter(|movable| {
             map.policy.rebalance_owners
@@ -255,14 +255,14 @@ fn next_move(now: Duration, map: &ClusterMap, agents: &Agents, movable: &[Movabl
         .or_else(|| spread(now, agents, optional()))
 }
 
-/// Returns the move that narrows the widest gap between two nodes. Each such move lowers the variance of their volume
-/// counts, so spreading ends.
+/// Returns the move that narrows the widest gap between the volume counts of two nodes. Each such move lowers the variance
+/// of the counts, so spreading terminates.
 fn spread<'a>(
     now: Duration,
     agents: &Agents,
     movable: impl Iterator<Item = &'a Movable<'a>>,
 ) -> Option<Move> {
-    // Agents that have not settled yet count too: their share waits for them, and does not move twice.
+    // Agents that have not settled yet count too, so that the volumes of their share wait for them and do not move twice.
     let takers = agents.values().filter(|agent| agent.steady_for.is_some());
     let fewest = takers.clone().map(|agent| agent.volumes).min()?;
     let total: usize = agents.values().map(|agent| agent.volumes).sum();
@@ -307,7 +307,8 @@ fn spread<'a>(
 }
 
 impl Movable<'_> {
-    /// Returns the move to `to`, if that agent has settled, has the key and the filters, and can use every drive that the owner can.
+    /// Returns the move to `to`, if that agent has settled, has the volume's key and filters, and can use every drive that
+    /// the owner can.
     fn to(&self, agents: &Agents, to: NodeId, cause: MoveCause) -> Option<Move> {
         let (owner, target) = (agents.get(&self.owner)?, agents.get(&to)?);
         let settle_time = match cause {
@@ -333,8 +334,8 @@ impl Movable<'_> {
         agent.report.agent.runs_filters_of(self.volume)
     }
 
-    /// Returns the move of a volume whose owner cannot run its filters. If they fail for a reason that no agent
-    /// reports, the nodes are tried in turn, each for the settling time.
+    /// Returns the move of a volume whose owner cannot run its filters. If the filters fail for a reason that no agent
+    /// reports, the nodes are tried one after another, each for the settling time.
     fn find_filters(&self, now: Duration, agents: &Agents) -> Option<Move> {
         let owner = agents.get(&self.owner).filter(|_| self.lacks_filter)?;
         if self.has_filters(owner) && !self.tracked.is_settled(now) {

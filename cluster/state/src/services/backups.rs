@@ -22,24 +22,24 @@ const REPOSITORIES_MAX: usize = 8;
 /// Longer messages are cut.
 const MESSAGE_CHARS_MAX: usize = 300;
 
-/// Which backups of a volume stay. One stays if any rule keeps it. A rule with 0 keeps none.
+/// Which backups of a volume are kept. A backup is kept if any rule keeps it. A rule with the value 0 keeps nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Retention {
-    /// So many of the newest.
+    /// Keeps this many of the newest backups.
     pub keep: u32,
-    /// Those that are at most so much older than the newest.
+    /// Keeps the backups that are at most this many seconds older than the newest backup.
     pub keep_within_seconds: u64,
-    /// The last of each day (UTC), for so many days that have one.
+    /// Keeps the last backup of each day (UTC), for this many days that have a backup.
     pub keep_daily: u32,
-    /// The same for weeks, which start on Monday.
+    /// Keeps the last backup of each week, for this many weeks that have a backup. Weeks start on Monday.
     pub keep_weekly: u32,
-    /// The same for months.
+    /// Keeps the last backup of each month, for this many months that have a backup.
     pub keep_monthly: u32,
 }
 
 impl Retention {
-    /// Whether it has no rule.
+    /// Whether no rule is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
@@ -69,22 +69,22 @@ impl fmt::Display for Retention {
 /// How a volume, or each volume of a pool, is backed up to one repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BackupSchedule {
-    /// One backup is made in each such interval since 1970.
+    /// The interval of the backups. Intervals are counted from 1970, and one backup is made in each.
     pub every_seconds: u64,
-    /// Which of the scheduled backups stay.
+    /// Which of the scheduled backups are kept.
     pub retention: Retention,
     /// The interval at which the backups are read and verified, or 0 for never.
     pub verify_every_seconds: u64,
 }
 
 impl BackupSchedule {
-    /// The range of both intervals.
+    /// The allowed range of the backup interval and of the verification interval.
     pub const INTERVAL_SECONDS: RangeInclusive<u64> = super::schedule::INTERVAL_SECONDS;
 
     /// The interval of verification unless the user chooses one.
     pub const VERIFY_EVERY_SECONDS_DEFAULT: u64 = 30 * 86_400;
 
-    /// Returns a schedule that makes, keeps and verifies at least what both do.
+    /// Returns a schedule that makes, keeps and verifies at least the backups that either schedule does.
     fn covering(self, other: Self) -> Self {
         let verifications = [self.verify_every_seconds, other.verify_every_seconds].into_iter();
         let [one, another] = [self.retention, other.retention];
@@ -103,7 +103,8 @@ impl BackupSchedule {
         }
     }
 
-    /// Returns the age up to which backups must stay. The more frequent ones of `other` would use up its number.
+    /// Returns the age up to which this schedule's backups must stay when it is combined with `other`. If `other` is more
+    /// frequent, its backups would use up the count `keep`, so that count is converted to an age.
     fn kept_seconds_beside(self, other: Self) -> u64 {
         let by_number = self.every_seconds * u64::from(self.retention.keep);
         let by_number = if other.every_seconds < self.every_seconds {
@@ -130,19 +131,19 @@ impl BackupSchedule {
     }
 }
 
-/// What has become of one volume's backups to one repository. Times are seconds since 1970.
+/// The results of one volume's backups to one repository. Times are seconds since 1970.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct BackupStatus {
     /// When a schedule began to cover the volume.
     pub scheduled_at: u64,
-    /// The time that its newest scheduled backup holds.
+    /// The point in time whose data the newest scheduled backup holds.
     pub last_at: Option<u64>,
     /// Why the last attempt has failed.
     pub error: Option<String>,
-    /// When its backups were last verified.
+    /// When the volume's backups were last verified.
     pub verified_at: Option<u64>,
-    /// What that has found, or why it has failed.
+    /// The damage that the last check found, or why the check failed.
     pub damage: Option<String>,
 }
 
@@ -163,11 +164,11 @@ impl BackupStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RepositoryStatus {
-    /// The node that makes its backups.
+    /// The node that makes the backups to this repository.
     pub runner: Option<NodeId>,
-    /// Its ID, once a runner has opened it. It tells the repository from an empty mount point.
+    /// The repository's ID, once a runner has opened it. The ID distinguishes the repository from an empty mount point.
     pub id: Option<String>,
-    /// Why the last attempt to open it has failed.
+    /// Why the last attempt to open the repository failed.
     pub error: Option<String>,
     /// Why the last prune has failed.
     pub prune_error: Option<String>,
@@ -176,9 +177,9 @@ pub struct RepositoryStatus {
 /// What a schedule covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BackupScope {
-    /// One volume. Its schedule goes before that of its pool.
+    /// One volume. A volume's own schedule overrides its pool's schedule for the same repository.
     Volume(VolumeId),
-    /// Each volume of a pool, also a later one.
+    /// Each volume of a pool, including volumes that are created later.
     Pool(PoolId),
 }
 
@@ -186,13 +187,13 @@ pub enum BackupScope {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "as in `BackupStatus`")]
 pub enum BackupOutcome {
-    /// It has opened the repository with this ID, or has failed to.
+    /// The runner has opened the repository with this ID, or has failed to.
     Opened(Result<String, String>),
-    /// The newest backup holds this time (0 if there is none), or an attempt has failed.
+    /// The point in time of the volume's newest backup (0 if there is none), or why an attempt failed.
     Stored(VolumeId, Result<u64, String>),
-    /// It has pruned, or has failed to.
+    /// The runner has pruned the repository, or has failed to.
     Pruned { error: Option<String> },
-    /// It has looked for damage. `verified_at` is set if it has read everything.
+    /// The runner has checked a volume's backups for damage. `verified_at` is set if it has read everything.
     Checked {
         volume: VolumeId,
         verified_at: Option<u64>,
@@ -234,8 +235,9 @@ impl From<BackupCommand> for Command {
 }
 
 impl ClusterMap {
-    /// Returns the schedules that cover `volume` now, by repository. Its own go first. Those of its pool and of selectors are
-    /// combined, also with the retention of former selectors, so that a change of labels deletes no backup.
+    /// Returns the schedules that cover `volume` now, by repository. The volume's own schedules override all others.
+    /// Schedules of its pool and of selectors are combined, and keep the retention of former selectors, so a change of
+    /// labels deletes no backup.
     #[must_use]
     pub fn backup_schedules<'a>(&'a self, volume: &'a Volume) -> BTreeMap<&'a String, BackupSchedule> {
         let services = &volume.services;
@@ -330,11 +332,11 @@ impl ClusterMap {
         repositories.any(|repository| repository.runner == Some(node))
     }
 
-    /// Whether `node` needs `command` for a backup. It may delete no snapshot of a user, and lift no operator's hold.
+    /// Whether `node` may send `command` as a runner. A runner may not delete a user's snapshot or lift an operator's hold.
     pub(crate) fn runner_may(&self, node: NodeId, command: &HoldCommand) -> bool {
         let may = |volume: &Volume| match command {
             HoldCommand::Add { .. } | HoldCommand::Remove { .. } => false,
-            // It may have been replaced, or the schedule removed.
+            // The runner may have been replaced, or the schedule removed, since the snapshot was opened.
             HoldCommand::Close { reader, .. } => reader.starts_with("backup-"),
             _ if !self.is_runner_of(node, volume) => false,
             HoldCommand::Create { new, .. } => is_backup_name(&new.name) && new.schedule.is_none(),
@@ -438,7 +440,7 @@ impl ClusterState {
         Ok(before != schedule)
     }
 
-    /// The results go too, since the next repository has none of the backups.
+    /// Forgets a repository's ID and the volumes' results, since the next repository of this name has none of the backups.
     fn forget_repository_id(&mut self, repository: &str) -> bool {
         let covered = self
             .map
@@ -449,7 +451,7 @@ impl ClusterState {
         self.map.repositories.remove(repository).is_some() || !covered.is_empty()
     }
 
-    /// Drops a volume's results, and the snapshot that its next backup would have been compared with.
+    /// Drops a volume's results, and marks as temporary the snapshot that its next backup would have been compared with.
     fn end_backups(&mut self, id: VolumeId, repository: &str) {
         let status = self.map.repositories.get(repository);
         let prefix = status.and_then(|status| Some(format!("backup-{}-", status.id.as_ref()?)));

@@ -1,7 +1,7 @@
 //! De-duplication: a pool's store, its passes, and the holds of its members. Level 7 (`docs/design/dedup.md`).
 //!
-//! The store is a volume that only this module changes. A snapshot of it is deleted only when no volume holds it, and a
-//! hold ends only by the word of its volume's owner, or with the volume.
+//! The store is a volume that only this module changes. A snapshot of the store is deleted only when no volume holds it. A
+//! hold ends only when the owner of the holding volume releases it, or when that volume is deleted.
 
 mod commands;
 mod due;
@@ -19,13 +19,13 @@ use crate::{ClusterMap, ClusterState};
 
 pub use commands::DedupCommand;
 
-/// What makes a volume the store of its pool.
+/// The state of a pool's store of shared blocks, and of its passes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Store {
     /// The number of the last pass that was asked for.
     pub requested: u64,
-    /// When that was, in seconds since 1970.
+    /// When that pass was asked for, in seconds since 1970.
     pub requested_at: u64,
     /// The number of the last pass that has finished.
     pub finished: u64,
@@ -35,8 +35,8 @@ pub struct Store {
     pub last: Option<PassResult>,
     /// A member was deleted or has got more parity, so the next pass should not wait for its period.
     pub is_due: bool,
-    /// Its owner has last reported full redundancy and no damage. Only then may volumes give up blocks of their own: an owner
-    /// goes on serving from its memory what the drives have lost.
+    /// The store's owner last reported full redundancy and no damage. Only then may volumes give up their own copies of
+    /// blocks, because an owner goes on serving from its memory what the drives have lost.
     pub is_sound: bool,
 }
 
@@ -48,21 +48,21 @@ impl Store {
     }
 }
 
-/// The result of a pass.
+/// The result of a de-duplication pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct PassResult {
-    /// When it was asked for, in seconds since 1970.
+    /// When the pass was requested, in seconds since 1970.
     pub started_at: u64,
-    /// How long it took.
+    /// How long the pass took.
     pub seconds: u64,
-    /// The shared data in the store afterwards, before compression.
+    /// The shared data in the store after the pass, before compression.
     pub data_bytes: u64,
-    /// The thousandths of that which compression leaves, if that is known.
+    /// The size of the shared data after compression, in thousandths of its original size, if known.
     pub stored_per_mille: Option<u16>,
-    /// The data that it has read for fingerprints. Those of the rest were known.
+    /// The data that the pass read to compute fingerprints. The fingerprints of all other data were already known.
     pub hashed_bytes: u64,
-    /// The volumes that did not respond.
+    /// The number of volumes that did not respond or could not be read.
     pub absent_volumes: u32,
     /// The pool had no room for some of the duplicates.
     pub lacked_room: bool,
@@ -72,29 +72,29 @@ pub struct PassResult {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Sharing {
-    /// Counts its owners' changes of the other fields, so that a delayed one changes nothing.
+    /// Counts the changes that owners have made to the other fields, so that a delayed command changes nothing.
     pub serial: u64,
-    /// The store that it has joined.
+    /// The store that the volume has joined.
     pub store: Option<VolumeId>,
-    /// The snapshots of stores that it keeps from being deleted. Its root names one of them, or none.
+    /// The snapshots of stores that the volume keeps from being deleted. The volume's root names at most one of them.
     pub holds: Vec<Base>,
-    /// The UUID of the last snapshot whose matches it has gone through.
+    /// The UUID of the store's last snapshot whose matches the volume has processed.
     pub matched: Option<[u8; 16]>,
-    /// Why its owner cannot copy shared blocks back.
+    /// Why the owner cannot copy shared blocks back into the volume.
     pub obstacle: Option<Obstacle>,
 }
 
 /// Why shared blocks cannot be copied back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Obstacle {
-    /// The pool has no room for them.
+    /// The pool has no room for the copies.
     NoRoom,
-    /// The store has lost some.
+    /// The store has lost some of the shared blocks.
     LostBlocks,
 }
 
 impl Obstacle {
-    /// Describes it for an operator.
+    /// Describes the obstacle for an operator.
     #[must_use]
     pub fn describe(self) -> &'static str {
         match self {
@@ -105,25 +105,25 @@ impl Obstacle {
 }
 
 impl Services {
-    /// Returns the snapshots of other volumes that the volume reads: its base, and those of a store.
+    /// Returns the snapshots of other volumes that the volume reads: its base, and the snapshots of a store that it holds.
     pub fn bases(&self) -> impl Iterator<Item = &Base> {
         self.base.iter().chain(&self.sharing.holds)
     }
 
-    /// Returns the volumes that its owner has to know.
+    /// Returns the other volumes that this volume's owner has to know: those of its bases, and its store.
     pub(crate) fn sources(&self) -> impl Iterator<Item = VolumeId> {
         self.bases().map(|base| base.volume).chain(self.sharing.store)
     }
 }
 
 impl Volume {
-    /// Whether it is a pool's store of shared blocks, and not a user's volume.
+    /// Whether the volume is a pool's store of shared blocks, and not a user's volume.
     #[must_use]
     pub fn is_store(&self) -> bool {
         self.services.store.is_some()
     }
 
-    /// Returns the last snapshot of this store, if that is ready.
+    /// Returns the last snapshot of this store, if that snapshot is ready.
     fn newest_snapshot(&self) -> Option<Base> {
         let (id, snapshot) = self.services.snapshots.last_key_value()?;
         snapshot.is_ready().then_some(Base {
@@ -199,7 +199,7 @@ impl ClusterMap {
     }
 }
 
-/// Nothing but members uses a store, and no encrypted volume is one of them.
+/// Checks that only its members use a store, and that no encrypted volume is a member.
 pub(crate) fn stores_are_private(state: &ClusterState) -> Vec<Violation> {
     let is_wrong = |volume: &&Volume| {
         let services = &volume.services;

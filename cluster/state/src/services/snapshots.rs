@@ -1,11 +1,11 @@
-//! Snapshots, groups of them, and reverts.
+//! Snapshots, groups of snapshots that are taken at one point, and reverts.
 //!
 //! ```text
 //! one volume:  Requested ───────────────────────────────────── confirm ─► Ready
 //! a group:     Requested ─ hold ─► Held ─ all held ─► Cut ─ confirm ─► Confirmed ─ all confirmed ─► Ready
 //! ```
 //!
-//! A snapshot that is not ready is given up together with its group.
+//! Aborting a snapshot that is not ready aborts its whole group.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,47 +29,49 @@ pub const GROUP_VOLUMES_MAX: usize = 64;
 /// A volume's contents at one point.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// Unique among the volume's snapshots.
+    /// The snapshot's name, unique among the volume's snapshots.
     pub name: String,
-    /// The UUID of its namespace.
+    /// The UUID of the snapshot's namespace.
     pub uuid: [u8; 16],
-    /// When it was asked for, in seconds since 1970.
+    /// When the snapshot was requested, in seconds since 1970.
     pub created_at: u64,
     /// The size of the volume at the time.
     pub size_bytes: u64,
-    /// How far its owner is with it.
+    /// The owner's progress in taking the snapshot.
     pub state: SnapshotState,
-    /// Common to the snapshots that were taken at one point.
+    /// The group ID, which snapshots that were taken at one point share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<u64>,
-    /// The interval of the schedule that has taken it and will delete it.
+    /// The interval of the schedule that has taken the snapshot and will delete it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<u64>,
-    /// The hosts that may read it.
+    /// The hosts that may read the snapshot.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub allowed_hosts: BTreeSet<Nqn>,
-    /// The cluster's [uptime](crate::time) when a schedule took it. It is negative if that was before the count began.
+    /// The cluster's [uptime](crate::time) when a schedule took the snapshot. Negative if that was before uptime was
+    /// counted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uptime: Option<i64>,
-    /// What keeps it from being deleted, by name. Level 7.
+    /// The holds that keep the snapshot from being deleted, by name. Level 7.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub holds: BTreeMap<String, Hold>,
-    /// It is deleted as soon as nothing uses it. Level 7.
+    /// The snapshot is deleted as soon as nothing uses it. Level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_temporary: bool,
-    /// It existed when its volume was salvaged, or while that had lost blocks. Nothing counts its own. Level 7.
+    /// The snapshot existed when its volume was salvaged, or while the volume had lost blocks. A snapshot's own lost blocks
+    /// are not counted. Level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_lack_blocks: bool,
 }
 
 impl Snapshot {
-    /// Whether it can be read, cloned and reverted to.
+    /// Whether the snapshot can be read, cloned and reverted to.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.state == SnapshotState::Ready
     }
 
-    /// Returns the NQN of the subsystem that presents it.
+    /// Returns the NQN of the subsystem that presents the snapshot.
     #[must_use]
     pub fn subnqn(&self, cluster: ClusterId) -> Nqn {
         let uuid = u128::from_be_bytes(self.uuid);
@@ -81,21 +83,22 @@ impl Snapshot {
 /// The progress of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotState {
-    /// The owner has to cut it.
+    /// The owner has yet to cut the snapshot, which fixes the writes that it contains.
     Requested,
-    /// The owner of this epoch has cut it, and holds writes back until the rest of the group is cut.
+    /// The owner of this epoch has cut the snapshot, and holds writes back until the rest of the group is cut.
     Held(Epoch),
-    /// An owner that has it has to confirm it, and one that does not has to give it up.
+    /// The whole group is cut. An owner that has the snapshot must confirm it, and any other owner must abort it.
     Cut,
-    /// A root names it. The rest of the group is not there yet.
+    /// A root names the snapshot, but the rest of the group is not confirmed yet.
     Confirmed,
-    /// It exists.
+    /// The snapshot is complete and usable.
     Ready,
-    /// A recovery has found it in a root. As [`Self::Cut`], but its fate is its own: its group may have been ready for long.
+    /// A recovery has found the snapshot in a root. Like [`Self::Cut`], but the snapshot is confirmed or aborted alone,
+    /// since its group may have been ready for a long time.
     Recovered,
 }
 
-/// A snapshot as it is asked for.
+/// A request for a snapshot, or for a group of snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewSnapshot {
     /// The name on each volume.
@@ -104,7 +107,7 @@ pub struct NewSnapshot {
     pub volumes: BTreeMap<VolumeId, [u8; 16]>,
     /// The proposer's clock, in seconds since 1970.
     pub at: u64,
-    /// The interval of the schedule that asks for it.
+    /// The interval of the schedule that makes the request, if any.
     pub schedule: Option<u64>,
 }
 
@@ -113,9 +116,9 @@ pub struct NewSnapshot {
 pub struct Revert {
     /// The snapshot.
     pub snapshot: SnapshotId,
-    /// Identifies the decision, so that it is carried out once.
+    /// Identifies the request, so that the revert is carried out only once.
     pub request: u64,
-    /// The owner has confirmed it.
+    /// The owner has confirmed the revert.
     pub is_done: bool,
 }
 
@@ -127,7 +130,7 @@ impl Services {
         found.map(|(id, snapshot)| (*id, snapshot))
     }
 
-    /// Returns them as a recovery takes them from a root.
+    /// Returns the services as a recovery restores them from a root.
     pub(crate) fn recovered(mut self) -> Self {
         for snapshot in self.snapshots.values_mut() {
             snapshot.state = SnapshotState::Recovered;
@@ -190,7 +193,7 @@ impl ClusterState {
                 &format!("at most {GROUP_VOLUMES_MAX} in a group"),
             ));
         }
-        // A repetition. The UUIDs also make NQNs, so no second snapshot may get one.
+        // A known UUID means a repeated request. UUIDs also form NQNs, so no two snapshots may share one.
         if self
             .map
             .snapshots()
@@ -209,7 +212,7 @@ impl ClusterState {
             }
             self.map.check_snapshot_room(volume, uuids.len())?;
         }
-        // 53 bits, which any reader of JSON keeps.
+        // The group ID has 53 bits, which every JSON parser keeps exactly.
         let group = (uuids.len() > 1).then(|| u128::from_be_bytes(*first) as u64 >> 11);
         for (id, uuid) in &new.volumes {
             let volume = self.volume_mut(*id)?;
@@ -312,7 +315,8 @@ impl ClusterState {
                     SnapshotState::Cut,
                 )
             }
-            // A repetition. An owner knows of every earlier epoch's hold before it cuts: it was granted its epoch later.
+            // A repeated command. An owner knows of any earlier epoch's hold before it cuts, since its epoch was granted
+            // later.
             _ => Reply::Unchanged,
         }
     }
@@ -348,7 +352,7 @@ impl ClusterState {
         self.reply_to_change(!group.is_empty())
     }
 
-    /// Gives up the snapshots of a volume that are not ready, so that no group waits for it.
+    /// Aborts a volume's snapshots that are not ready, so that no group waits for the volume.
     pub(crate) fn abort_snapshots_of(&mut self, id: VolumeId) {
         let snapshots = self
             .volume(id)
