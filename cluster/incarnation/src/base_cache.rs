@@ -1,7 +1,8 @@
 //! The node's cache of clones' bases (`docs/design/snapshots.md`, "The cache of bases").
 //!
-//! A base never changes, so no block is ever invalidated. All data threads share the cache. Its lock is held for
-//! lookups and insertions, and not while a block is copied.
+//! A base is the snapshot from which a clone reads the blocks that it has not written. A base never changes, so no block is
+//! ever invalidated. All data threads share the cache. Its lock is held for lookups and insertions, but not while a block is
+//! copied.
 
 mod blocks;
 
@@ -35,18 +36,18 @@ weft_proto::metrics! {
         "Data in this agent's cache of bases. `engine.base_cache_mib` limits it.";
 }
 
-/// How long a read waits for another one that is fetching its blocks, before it asks the base itself. Guessed: far more
+/// How long a read waits for another read that is fetching its blocks, before it asks the base itself. Guessed: far longer
 /// than a busy base takes.
 const MERGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A snapshot's volume, number and UUID. The numbers alone can be used again after a recovery.
 type Identity = (VolumeId, SnapshotId, [u8; 16]);
 
-/// Completes when a [`Fetch`] is dropped. It wakes its waiters in a fixed order, which tokio's `watch` does not.
+/// Completes when a [`Fetch`] is dropped. This future wakes its waiters in a fixed order, which tokio's `watch` does not.
 type FetchEnd = Shared<oneshot::Receiver<()>>;
 
-/// The blocks that a node's clones have read from their bases. It takes memory as it fills, and frees the blocks of a
-/// base with the last clone that uses it.
+/// The blocks that a node's clones have read from their bases. The cache allocates memory as it fills, and frees the blocks
+/// of a base when the last clone closes that base.
 pub struct BaseCache {
     is_enabled: bool,
     state: Mutex<State>,
@@ -65,7 +66,7 @@ struct State {
 }
 
 struct OpenBase {
-    /// Stands for the identity in keys.
+    /// A short substitute for the base's `Identity` in block keys.
     number: u64,
     readers: usize,
 }
@@ -87,7 +88,7 @@ impl BaseCache {
         })
     }
 
-    /// Returns `base` as one clone reads it through the cache. Misses go to `source`.
+    /// Returns a handle through which one clone reads `base` from the cache. Misses go to `source`.
     pub fn open(
         self: &Arc<Self>,
         base: &services::Base,
@@ -132,7 +133,7 @@ impl State {
     }
 }
 
-/// One clone's use of a base. Reads in flight hold it too, so no block is added after its base was closed.
+/// One clone's use of a base. Reads in flight hold the reader too, so no block is added after its base was closed.
 struct Reader {
     cache: Arc<BaseCache>,
     identity: Identity,
@@ -191,7 +192,7 @@ impl Base for CachedBase {
     }
 }
 
-/// Whether a read may leave blocks to the fetches of others.
+/// Whether a read may wait for blocks that other reads are already fetching.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Merge {
     Yes,
@@ -206,7 +207,8 @@ struct Read {
 }
 
 impl Read {
-    /// Takes what the cache has. Returns the fetch that it has started, and those of other reads that bring the rest.
+    /// Takes the cached blocks, and starts a fetch for the missing ones. Returns that fetch, and the fetches of other reads
+    /// that bring the remaining blocks.
     fn look_up(&mut self, merge: Merge) -> (Option<Fetch>, Vec<FetchEnd>) {
         let reader = &self.reader;
         let mut state = reader.cache.lock();
@@ -229,7 +231,7 @@ impl Read {
                     others.push(end.clone());
                 }
             } else {
-                // One command from the first missing block to the last: the base pays more for commands than for bytes.
+                // Fetch one range from the first missing block to the last, since commands cost the base more than bytes do.
                 let start = missing.map_or(Lba(lba), |range| range.start);
                 let count = lba + 1 - start.0;
                 missing = Some(LbaRange { start, count });
@@ -266,7 +268,7 @@ impl Read {
                 }
             };
             within(&*self.reader.env, MERGE_TIMEOUT, ended).await;
-            // A fetch that has failed, hangs or was dropped has cached nothing. Its error may be about other blocks.
+            // A fetch that failed, hangs or was dropped has cached nothing, and its error may concern other blocks.
             let (fetch, _) = self.look_up(Merge::No);
             self.receive(fetch).await?;
         }
@@ -305,7 +307,7 @@ impl Read {
     }
 }
 
-/// A read of the base, for which other reads may wait. Dropping it wakes them.
+/// A read of the base, for which other reads may wait. Dropping the fetch wakes those reads.
 struct Fetch {
     reader: Rc<Reader>,
     range: LbaRange,

@@ -1,16 +1,16 @@
-//! The drives of the cluster as this incarnation reaches them: registered once, watched for the lease, fenced when
-//! somebody else's incarnation has died.
+//! This incarnation's access to the cluster's drives: it registers with each drive, checks the registration for the lease,
+//! and fences dead incarnations.
 //!
-//! One task attends each drive: it registers the incarnation as soon as the drive is reachable, has that recorded by
-//! Raft, and from then on only reads the Reservation Report, every `LEASE_CHECK`. A registration that is missing
-//! while the reservation is in force means that this incarnation has been fenced: it is never registered again, and the
-//! agent comes back as a new incarnation. `docs/design/overview.md`, "Ownership and fencing".
+//! One task attends each drive. The task registers the incarnation as soon as the drive is reachable, has Raft commit the
+//! registration, and from then on only reads the Reservation Report, every `LEASE_CHECK`. If the registration is missing
+//! while the reservation is in force, this incarnation has been fenced. It then never registers again, and the agent comes
+//! back as a new incarnation. `docs/design/overview.md`, "Ownership and fencing".
 //!
-//! The drive of an agent on which no lease rests is checked less often.
+//! An agent's drive on which no lease depends *rests*: it is checked less often.
 //!
-//! A third party's drive may forget its reservation and everybody with it when its power fails. Then nothing is
-//! concluded from a missing registration: the reservation is put back in force, and the living register once more
-//! (`docs/design/fencing.md`, "Drives that lose their reservations").
+//! An external drive may lose its reservation and all registrations when its power fails. A missing registration then proves
+//! nothing: the reservation is put back in force, and the live incarnations register again (`docs/design/fencing.md`,
+//! "Drives that lose their reservations").
 
 mod confirmation;
 mod demand;
@@ -39,64 +39,65 @@ use demand::{CONNECT_POLL, CONNECT_WAIT};
 pub use follower::FabricLink;
 pub(crate) use follower::Request;
 
-/// How often an incarnation looks for its registration on each drive (`docs/design/overview.md`, "The owner's lease").
+/// How often an incarnation checks its registration on each drive (`docs/design/overview.md`, "The owner's lease").
 const LEASE_CHECK: Duration = Duration::from_millis(300);
 const _: () = assert!(LEASE_CHECK.as_millis() < LEASE.as_millis());
 
-/// A drive rests when no engine has asked about its lease for this long. One with an open band there asks every second.
+/// A drive rests when no engine has asked about its lease for this long. An engine with an open band there asks every
+/// second.
 const REST_AFTER: Duration = Duration::from_secs(5);
 
-/// A resting drive is checked once in this many lease checks, or so rarely that each of those has [`RESTING_PER_CHECK`].
+/// A resting drive is checked once in this many lease checks. With many drives the interval grows, so that there are on
+/// average about [`RESTING_PER_CHECK`] resting drives for each lease check.
 const REST_CHECKS_MIN: u32 = 5;
 const RESTING_PER_CHECK: usize = 30;
 
-/// A drive that has not answered a reservation command by then is unreachable for now (`docs/design/overview.md`,
-/// "Fencing").
+/// A drive that does not complete a reservation command within this time counts as unreachable for now
+/// (`docs/design/overview.md`, "Fencing").
 pub const FENCE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Between two attempts to be on record with a drive that has no room for another registrant.
+/// The pause between attempts to commit a registration with a drive that has no room for another registrant.
 const REGISTRANTS_RETRY: Duration = Duration::from_secs(5);
 
-/// How long a drive is left without the reservation that it has forgotten: whoever sees it in force, and has not seen
-/// that it was not, takes itself for fenced. All that live look every [`LEASE_CHECK`], and connect again within a
-/// second or two.
+/// How long a drive's lost reservation is left unrestored. An incarnation that missed the loss would see the restored
+/// reservation without its own registration, and conclude that it was fenced. Every live incarnation reads the reservation
+/// report each [`LEASE_CHECK`], and reconnects within a second or two.
 const RESTORE_AFTER: Duration = Duration::from_secs(10);
 
-/// Longest that a reservation may take to be put back in force: a target that has just started is asked on a new
-/// association.
+/// The timeout for putting a reservation back in force. It allows for a new association with a target that has just started.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The identity of this incarnation towards drives.
 #[derive(Clone, Copy, Debug)]
 pub struct IncarnationIdentity {
-    /// Its number.
+    /// The incarnation's ID.
     pub incarnation: IncarnationId,
-    /// Drawn at random for it.
+    /// The NVMe Host Identifier, drawn at random for this incarnation.
     pub host_id: HostId,
-    /// What it registers with on drives: drawn at random for it, never 0.
+    /// The reservation key with which the incarnation registers on drives. Drawn at random, and never 0.
     pub key: ReservationKey,
 }
 
-/// How far this incarnation is with one drive.
+/// The state of this incarnation's registration with one drive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Standing {
-    /// Not reachable yet since it became known.
+    /// The drive has not been reachable since it was added.
     Unregistered,
-    /// Registered; a report that lacks it means fenced.
+    /// The incarnation is registered. A report without the registration means that the incarnation has been fenced.
     Registered,
-    /// The drive has lost its reservation, as was seen first at this time: nothing is trusted to it.
+    /// The drive has lost its reservation, as first seen at this time. The drive is not trusted.
     Forgot(Timestamp),
-    /// Registered once more, at this time, with a drive that had forgotten everybody. The drive is not trusted before
-    /// Raft has confirmed afterwards that this incarnation lives and was not fenced there: an earlier fence found
-    /// nothing to remove.
+    /// The incarnation registered again at this time, with a drive that may have lost its registrations. An earlier fence
+    /// would have found nothing to remove there. So the drive is not trusted until Raft has confirmed, after this time, that
+    /// the incarnation is live and was not fenced on the drive.
     Returning(Timestamp),
-    /// Missing at this time from a target that may have restarted with an older list. It registers again once Raft has
-    /// confirmed afterwards that this incarnation lives, and so was not fenced.
+    /// The registration was missing at this time from a target that may have restarted with an older list of registrants.
+    /// The incarnation registers again once Raft has confirmed, after this time, that it is live and so was not fenced.
     Missing(Timestamp),
 }
 
 impl Standing {
-    /// As `weft node show` prints it.
+    /// Returns the text that `weft node show` prints.
     fn label(self) -> &'static str {
         match self {
             Self::Unregistered => "unregistered",
@@ -112,15 +113,15 @@ struct Entry {
     reach: Rc<dyn Reach>,
     standing: Cell<Standing>,
     confirmation: Arc<Confirmation>,
-    /// On a follower, when `connection` was first seen.
+    /// On a follower (a data thread after the first), when `connection` was first seen.
     connected_at: Cell<Option<Timestamp>>,
-    /// Its grant mark has been read, or need not be. Only then is the registration committed, which allows grants.
+    /// The drive's grant mark has been read, or need not be. Only then is the registration committed, which allows grants.
     is_admitted: Cell<bool>,
     /// The [`Reach::connection_number`] for which `standing` holds.
     connection: Cell<Option<u64>>,
-    /// This incarnation has reached the drive in another way before, and may have been fenced on it since.
+    /// This incarnation has reached the drive through another `Reach` before, and may have been fenced on it since.
     is_known: bool,
-    /// Victims for whose commands the target has given up waiting.
+    /// The victims whose fence ended with Command Interrupted: the target timed out waiting for their commands.
     interrupted: RefCell<BTreeSet<ReservationKey>>,
 }
 
@@ -144,14 +145,14 @@ impl Entry {
     }
 }
 
-/// All drives. Cheap to share on its thread.
+/// One data thread's view of all drives. It is shared within that thread by `Rc`.
 pub struct Fabric {
     identity: IncarnationIdentity,
     env: Rc<dyn Env>,
     began: Timestamp,
     entries: RefCell<BTreeMap<DriveId, Rc<Entry>>>,
     ever_added: RefCell<BTreeSet<DriveId>>,
-    /// Registered, and not yet on record in Raft.
+    /// The drives whose registration Raft has not committed yet.
     to_record: RefCell<BTreeSet<DriveId>>,
     record: Notify,
     fenced: Notify,
@@ -160,7 +161,7 @@ pub struct Fabric {
     /// Since when each drive has been wanted.
     wanted: RefCell<BTreeMap<DriveId, Timestamp>>,
     wanted_more: Notify,
-    /// On a follower, the way to the first thread.
+    /// On a follower, the channel to the first data thread.
     first: Option<mpsc::UnboundedSender<Request>>,
 }
 
@@ -196,12 +197,12 @@ impl Fabric {
         })
     }
 
-    /// Who this incarnation is.
+    /// Returns this incarnation's identity.
     pub fn identity(&self) -> IncarnationIdentity {
         self.identity
     }
 
-    /// Drives known so far.
+    /// Returns the drives that have been added.
     pub fn known(&self) -> BTreeSet<DriveId> {
         self.entries.borrow().keys().copied().collect()
     }
@@ -225,8 +226,8 @@ impl Fabric {
         }
     }
 
-    /// Has Raft record where this incarnation has registered, for as long as it lives: bands are granted on those
-    /// drives only.
+    /// Has Raft commit this incarnation's registrations, for as long as the incarnation lives. Bands are granted only on
+    /// drives with a committed registration.
     pub async fn keep_registrations_on_record(self: Rc<Self>, metadata: Rc<dyn Metadata>) {
         let incarnation = self.identity.incarnation;
         let record = async |drives: BTreeSet<DriveId>| {
@@ -245,7 +246,7 @@ impl Fabric {
             if record(drives.clone()).await.is_ok() {
                 continue;
             }
-            // One that is refused costs the others nothing.
+            // Retry each drive separately, so that one refused drive does not hold up the others.
             for drive in drives {
                 if let Err(refusal) = record(BTreeSet::from([drive])).await {
                     tracing::error!(
@@ -262,7 +263,7 @@ impl Fabric {
         }
     }
 
-    /// Raft knew, no earlier than `asked_at`, that this incarnation is registered with these drives.
+    /// Advances the standing of `drives`, after Raft has accepted their registrations in a request sent at `asked_at`.
     fn trust_again(&self, drives: &BTreeSet<DriveId>, asked_at: Timestamp) {
         for drive in drives {
             if let Some(entry) = self.entry(*drive)
@@ -284,7 +285,7 @@ impl Fabric {
         }
     }
 
-    /// The dead make room.
+    /// Queues a refused registration again after a pause, since fencing a dead incarnation makes room for a registrant.
     async fn record_later(fabric: Weak<Self>, drive: DriveId) {
         let Some(env) = fabric.upgrade().map(|this| Rc::clone(&this.env)) else {
             return;
@@ -296,7 +297,7 @@ impl Fabric {
         }
     }
 
-    /// Waits for registrations that Raft does not know of yet, and takes them.
+    /// Waits for registrations that Raft has not committed yet, and takes them from the queue.
     async fn registrations_to_record(&self) -> BTreeSet<DriveId> {
         loop {
             let notified = self.record.notified();
@@ -316,7 +317,7 @@ impl Fabric {
         self.fenced.notify_one();
     }
 
-    /// Whether a drive has answered this incarnation before, and not for so long.
+    /// Whether a drive has responded to this incarnation before, but not within the last `silence`.
     pub fn has_lost(&self, drive: DriveId, silence: Duration) -> bool {
         let now = self.env.now();
         self.heard_at(drive).is_some_and(|at| now > at.after(silence))
@@ -327,7 +328,7 @@ impl Fabric {
         self.entry(drive)?.confirmation.heard_at(self.env.now())
     }
 
-    /// Completes when this incarnation has been fenced by somebody.
+    /// Completes when this incarnation has been fenced, or has ended itself with `give_up`.
     pub async fn wait_until_fenced(&self) {
         while !self.is_fenced.get() {
             self.fenced.notified().await;
@@ -355,7 +356,7 @@ impl Fabric {
         serde_json::Value::Object(drives.collect())
     }
 
-    /// Looks after a drive for as long as this is the way to it.
+    /// Checks a drive periodically, until `entry` is removed or replaced.
     async fn attend(fabric: Weak<Self>, drive: DriveId, entry: Weak<Entry>) {
         let Some(env) = fabric.upgrade().map(|this| Rc::clone(&this.env)) else {
             return;
@@ -378,7 +379,7 @@ impl Fabric {
                 && this.wanted.borrow().contains_key(&drive)
                 && now.since(added_at) < CONNECT_WAIT;
             let rest_checks = (this.entries.borrow().len() / RESTING_PER_CHECK) as u32;
-            // All drives at once: an idle thread wakes once for all of them.
+            // Checks are aligned to common times, so an idle thread wakes once for all drives.
             let next = match (rests, is_connecting) {
                 (true, _) => this.next_multiple(LEASE_CHECK * rest_checks.max(REST_CHECKS_MIN)),
                 (_, true) => now.after(CONNECT_POLL),
@@ -395,15 +396,15 @@ impl Fabric {
         }
     }
 
-    /// The next multiple of `interval` since this fabric began.
+    /// Returns the next time that is a multiple of `interval` after this fabric's creation.
     pub(crate) fn next_multiple(&self, interval: Duration) -> Timestamp {
         let now = self.env.now();
         let into = now.0.saturating_sub(self.began.0) % interval.as_nanos() as u64;
         Timestamp(now.0 - into).after(interval)
     }
 
-    /// One look at a drive: registers the first time, and reads the report from then on. What is answered after the
-    /// drive was forgotten, or reached in another way, counts for nothing.
+    /// Checks a drive once: registers if that has not happened yet, and reads the Reservation Report. A completion is
+    /// ignored if `entry` has been removed or replaced in the meantime.
     async fn check(&self, drive: DriveId, entry: &Rc<Entry>) {
         let reach = &entry.reach;
         let before = entry.standing.get();
@@ -429,7 +430,7 @@ impl Fabric {
                     );
                     return entry.set_standing(Standing::Forgot(sent_at));
                 };
-                // Everybody tries, and one is enough.
+                // Every incarnation tries to restore the reservation, and one success is enough.
                 if sent_at >= since.after(RESTORE_AFTER) {
                     let restored = within(&*self.env, RESTORE_TIMEOUT, reach.restore_reservation()).await;
                     if !matches!(restored, Some(Ok(()))) && self.is_current(drive, entry) {
@@ -443,10 +444,10 @@ impl Fabric {
                 let connection = reach.connection_number();
                 let may_have_restarted = entry.connection.replace(connection) != connection;
                 match (report.registrants.contains(&own), entry.standing.get()) {
-                    // An older list may have an incarnation that was fenced since.
+                    // An older list of registrants may include an incarnation that was fenced since.
                     (true, _) if may_have_restarted => self.registered(drive, entry, Standing::Returning),
                     (true, Standing::Returning(_)) => {}
-                    // By a command whose answer came too late to be heard.
+                    // A Register command succeeded, but its completion arrived after the timeout.
                     (true, Standing::Forgot(_) | Standing::Missing(_)) => {
                         self.registered(drive, entry, Standing::Returning)
                     }
@@ -482,7 +483,7 @@ impl Fabric {
         }
     }
 
-    /// Registers with a drive and has that recorded. Answers whether it is registered, which makes it `standing`.
+    /// Registers with a drive. On success, sets `standing`, has the registration committed, and returns `true`.
     async fn register(
         &self,
         drive: DriveId,
@@ -502,7 +503,7 @@ impl Fabric {
         true
     }
 
-    /// Has it recorded that this incarnation is registered with a drive.
+    /// Sets the drive's standing, and queues the registration for Raft if the drive is admitted.
     fn registered(&self, drive: DriveId, entry: &Entry, standing: impl FnOnce(Timestamp) -> Standing) {
         entry.set_standing(standing(self.env.now()));
         if !self.marks.are_used() {
@@ -536,7 +537,7 @@ impl Fabric {
         self.marks.trust(map, |unchecked| unchecked.is_empty())
     }
 
-    /// Whether `drive` has been added, and is still one of the cluster's.
+    /// Whether `drive` has been added, and is still part of the cluster.
     pub(crate) fn knows(&self, drive: DriveId) -> bool {
         self.entry(drive).is_some()
     }
@@ -558,9 +559,9 @@ impl Fabric {
             .unwrap_or(Err(FenceError::Unreachable))
     }
 
-    /// Whether it is proven that no write can land any more that this incarnation sent to `drive`, and that completed
-    /// with an unknown outcome before this call. `false` means "not proven yet", and the caller may ask again. Returns
-    /// within [`FENCE_TIMEOUT`].
+    /// Whether it is proven that none of this incarnation's writes in doubt can still land on `drive`. This covers the
+    /// writes that completed with an unknown outcome before this call. `false` means "not proven yet", and the caller may
+    /// ask again. Returns within [`FENCE_TIMEOUT`].
     ///
     /// Valid only from the cluster level on at which every agent's target ends a host's former associations
     /// (`docs/design/fencing.md`, "Writes in doubt").
@@ -572,11 +573,11 @@ impl Fabric {
         ended == Some(true) && self.is_current(drive, &entry)
     }
 
-    /// Fences `victim` on `drive`. Done when nothing of it is left in execution there.
+    /// Fences `victim` on `drive`. Succeeds once none of the victim's commands is left in execution there.
     ///
     /// # Errors
-    /// It may be left there, or come back: the drive cannot be reached, does not know this incarnation, or its
-    /// reservation is not in force.
+    /// The victim may still be registered, or its registration may come back: the drive is unreachable, does not know this
+    /// incarnation, or has no reservation in force.
     pub async fn fence(&self, drive: DriveId, victim: ReservationKey) -> Result<(), FenceError> {
         let (reply, fenced) = oneshot::channel();
         if self.delegate(|| Request::Fence(drive, victim, reply)) {
@@ -590,8 +591,8 @@ impl Fabric {
         self.in_time(async {
             match reach.preempt_and_abort(self.identity.key, victim).await {
                 Ok(()) => Ok(()),
-                // "Key not found" is fenced, but only where the reservation is in force. Any other refusal may mean
-                // that the key is gone and would be back after a restart: whoever asks has to ask again.
+                // "Key not found" counts as fenced, but only if the reservation is in force. After any other refusal the key
+                // may be gone and yet return when the target restarts, so the caller has to try again.
                 Err(FenceError::Conflict) => {
                     let report = reach.report().await?;
                     let absent = report.registrants.iter().all(|(_, key)| *key != victim);

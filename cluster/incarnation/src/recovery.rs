@@ -1,4 +1,4 @@
-//! Works out a cluster's metadata from what its drives hold (`docs/design/recovery.md`). It only reads.
+//! Reconstructs a cluster's metadata from its drives (`docs/design/recovery.md`). This module never writes to a drive.
 //!
 //! ```text
 //!  labels, surviving maps ─► topology: nodes, drives, pools
@@ -35,8 +35,8 @@ pub use scanning::{DeviceScanner, Scanner, scan_and_plan};
 use scanning::{Partial, Unscanned};
 use topology::Topology;
 
-/// How far above the highest that was found the new identifiers and epochs begin. Those in between may have been used
-/// on drives that are missing.
+/// The gap between the highest ID or epoch that was found and the first new one. The values in between may have been used on
+/// drives that are missing.
 const ID_GAP: u64 = 1 << 24;
 
 /// Bands in one command, which is then about 1 MB.
@@ -44,27 +44,27 @@ const BANDS_PER_COMMAND: usize = 2048;
 
 /// A drive that was scanned.
 pub struct FoundDrive {
-    /// Where it is now: the name of a server of [`Survey::servers`], or an external target.
+    /// Where the drive is now: in a server of [`Survey::servers`], or at an external target.
     pub place: Place,
-    /// The name that it gets unless a catalog has one.
+    /// The name that the drive gets unless a catalog names it.
     pub name: String,
-    /// From its label.
+    /// The UUID in the drive's label.
     pub uuid: DriveUuid,
-    /// From its label, if that has one.
+    /// The drive ID in the label, if the label has one.
     pub id: Option<DriveId>,
-    /// From its label.
+    /// The class in the label.
     pub class: DriveClass,
-    /// Its zones, if it is zoned.
+    /// The zones of a zoned drive.
     pub zones: Option<weft_proto::media::Zones>,
-    /// The chunk area, from its label.
+    /// The chunk area, as the label gives it.
     pub area_mib: std::ops::Range<u32>,
-    /// The highest cluster generation in its label and its marks.
+    /// The highest cluster generation in the drive's label and marks.
     pub generation: u64,
-    /// From its label, if that has one.
+    /// The catalog in the label, if the label has one.
     pub catalog: Option<Catalog>,
     /// Reads the drive.
     pub device: Device,
-    /// What the scan has found.
+    /// The chunks that the scan has found.
     pub chunks: Vec<FoundChunk>,
 }
 
@@ -77,17 +77,17 @@ pub enum Place {
     External(DriveHome),
 }
 
-/// Everything that a recovery has to go by.
+/// The input of a recovery: everything that was found on servers and drives.
 pub struct Survey {
-    /// From the labels.
+    /// The cluster ID in the labels.
     pub cluster: ClusterId,
-    /// From the labels.
+    /// The key in the labels, which authenticates stripe headers.
     pub key: HeaderKey,
     /// The servers that take part. Their IDs are ignored. The first one becomes node 1.
     pub servers: Vec<CatalogNode>,
-    /// Their drives.
+    /// The drives that were found.
     pub drives: Vec<FoundDrive>,
-    /// The maps of surviving members. They may be outdated, so they only fill in what the drives do not say.
+    /// The maps of surviving Raft members. The maps may be outdated, so they only fill in what the drives do not say.
     pub hints: Vec<ClusterMap>,
     /// The time, in seconds since 1970.
     pub unix_now: u64,
@@ -104,31 +104,31 @@ pub struct Choices {
     pub nqn_of: fn(ClusterId, &str) -> Nqn,
 }
 
-/// What can be done for a volume.
+/// Whether a volume can be restored, from the best outcome to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    /// It returns with every acknowledged write.
+    /// The volume is restored with every acknowledged write.
     Complete,
-    /// It can return, but acknowledged writes may be missing.
+    /// The volume can be restored, but acknowledged writes may be missing.
     Doubtful,
-    /// It can return once the operator states its block size.
+    /// The volume can be restored once the operator states its block size.
     NeedsBlockSize,
-    /// It cannot return.
+    /// The volume cannot be restored.
     Lost,
-    /// The operator has left it out.
+    /// The operator has left the volume out.
     LeftOut,
 }
 
 /// What was found of one volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// Its ID.
+    /// The volume's ID.
     pub id: VolumeId,
-    /// Its name, or its ID if the name is unknown.
+    /// The volume's name, or its ID if the name is unknown.
     pub name: String,
-    /// Its size and geometry, if a root could be read.
+    /// The volume's size in bytes and its geometry, if a root could be read.
     pub shape: Option<(u64, Geometry)>,
-    /// What can be done.
+    /// Whether the volume can be restored.
     pub verdict: Verdict,
     /// The reasons for the verdict, and what else the operator should know.
     pub notes: Vec<String>,
@@ -140,11 +140,11 @@ pub struct Plan {
     pub cluster: Cluster,
     /// Each volume that was found or is expected.
     pub findings: Vec<Finding>,
-    /// Volumes of which stripes are left, and that the catalog knows to be deleted.
+    /// The volumes that still have stripes on the drives, but that the catalog records as deleted.
     pub deleted: BTreeSet<VolumeId>,
     /// The names of the drives that the cluster had and that were not found.
     pub missing_drives: Vec<String>,
-    /// The missing servers may have gone on alone, and hold volumes that are not among the findings.
+    /// Whether the missing servers may have kept running alone, and so may hold volumes that are not among the findings.
     pub may_lack_volumes: bool,
     /// The ID of each drive that was found.
     pub drive_ids: BTreeMap<DriveUuid, DriveId>,
@@ -172,8 +172,8 @@ struct Chosen {
     newest: Newest,
 }
 
-/// Works out the metadata from drives that were scanned whole. It reads only roots. If a read fails, the volume is reported as lost, so the caller has to
-/// discard the plan after any error of a device that is not a medium error.
+/// Reconstructs the metadata from drives that were scanned whole. Only roots are read. A failed read makes its volume count
+/// as lost, so the caller has to discard the plan after any device error other than a medium error.
 pub fn plan(env: Rc<dyn Env>, survey: Survey, choices: Choices) -> LocalBoxFuture<'static, Plan> {
     async move {
         match attempt(&env, &survey, &choices, &Partial::default()).await {
@@ -184,7 +184,7 @@ pub fn plan(env: Rc<dyn Env>, survey: Survey, choices: Choices) -> LocalBoxFutur
     .boxed_local()
 }
 
-/// Works out the metadata, unless more has to be scanned first.
+/// Reconstructs the metadata, or returns what has to be scanned first.
 fn attempt<'a>(
     env: &Rc<dyn Env>,
     survey: &'a Survey,
@@ -378,7 +378,8 @@ fn examine(
     })
 }
 
-/// Missing drives may hide whole stripes, and newer roots, if they can hold more columns of a band than it has parity.
+/// Marks a volume as doubtful if the missing drives can hold more columns of a band than the band has parity, and so may
+/// hide whole stripes and newer roots. Does the same if the missing servers may have kept running alone.
 fn check_missing(topology: &Topology, volume: &Chosen, drafts: &[Draft], finding: &mut Finding) {
     let own = drafts.iter().filter(|draft| draft.band.volume == finding.id);
     let parity = own
@@ -406,7 +407,7 @@ fn check_missing(topology: &Topology, volume: &Chosen, drafts: &[Draft], finding
     }
 }
 
-/// A volume that shares blocks is no more complete than its store.
+/// Marks a volume that shares blocks as doubtful unless its store is complete.
 fn check_stores(chosen: &BTreeMap<VolumeId, Chosen>, findings: &mut [Finding]) {
     let complete = findings
         .iter()
@@ -427,7 +428,7 @@ fn check_stores(chosen: &BTreeMap<VolumeId, Chosen>, findings: &mut [Finding]) {
     }
 }
 
-/// A clone is no more complete than its base. `findings` are in the order of IDs, so a base comes before its clones.
+/// Marks a clone as doubtful unless its base is complete. `findings` are in the order of IDs, so a base precedes its clones.
 fn check_bases(chosen: &BTreeMap<VolumeId, Chosen>, findings: &mut [Finding]) {
     let mut complete = BTreeMap::new();
     for finding in findings {
@@ -478,7 +479,7 @@ fn finish(
         missing,
         next,
     }))];
-    // A column that was not found may read as empty, and only a scrub tells.
+    // A column that was not found may read as empty, and only a scrub reveals that.
     let scrub = |volume: &VolumeId| Command::StartScrub {
         volume: *volume,
         pass: 1,
