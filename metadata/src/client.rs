@@ -1,14 +1,14 @@
-//! The way to the metadata service, for agents and the command line alike.
+//! The client of the metadata service, which both agents and the command line use.
 //!
-//! A [`MetadataClient`] finds the leader by itself: it asks any member it knows, follows redirects, and learns the
-//! members' addresses from every map it sees. A request is repeated with the same content until it is answered or its
-//! deadline has passed; commands are made to be repeated ([`weft_state::command`]).
+//! A [`MetadataClient`] finds the leader by itself: it asks any member that it knows, follows redirects, and learns the
+//! members' addresses from every map that it sees. A request is repeated with the same content until a reply arrives or the
+//! deadline passes. Commands are safe to repeat ([`weft_state::command`]).
 //!
-//! [`MetadataClient::watch`] and [`MetadataClient::session`] keep running in the background for as long as what they
-//! return lives, through every change of leader.
+//! [`MetadataClient::watch`] and [`MetadataClient::session`] keep running in the background, through every change of leader,
+//! until the receivers that they return are dropped.
 //!
-//! Connections and background work belong to the runtime on which the client was made (an agent's control runtime);
-//! requests may come from any other, a data core's included.
+//! Connections and background tasks belong to the runtime on which the client was created (an agent's control runtime).
+//! Requests may come from any other runtime, including a data thread's.
 
 mod map_watch;
 mod peers;
@@ -52,33 +52,33 @@ use crate::belonging::{self, For};
 use crate::envelope::{self, EnvelopeError, Kind};
 use crate::wire::{Answer, Proposed, Query, Status};
 
-/// Messages of the map and of proposals. Guessed: maps are some hundred KiB.
+/// The largest message, such as a map or a proposal. Guessed: maps are some hundred KiB.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
-/// Bands in one answer, some 200 to 600 bytes each: it has to arrive within an [`ATTEMPT`].
+/// Most bands in one reply, at some 200 to 600 bytes each. The reply has to arrive within an [`ATTEMPT`].
 const BANDS_PER_ANSWER: u32 = 8192;
-/// Until a request counts as unanswered, where nothing else is said.
+/// The default deadline of a request, including all its attempts.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// Until one member counts as not answering, and the next is asked.
+/// The timeout of an attempt at one member, after which the next member is asked.
 const ATTEMPT: Duration = Duration::from_secs(2);
-/// Between attempts while nobody leads.
+/// The pause between attempts while no leader is known.
 const PAUSE: Duration = Duration::from_millis(50);
-/// A credential has expired once so many members say so, or one says it twice.
+/// A credential counts as expired once this many members say so, or one member says so twice.
 const EXPIRY_OPINIONS: usize = 3;
-/// Silence after which a connection is tested, and after which it is given up. A leader that vanished without a word
-/// must not hold up a watch.
+/// The HTTP/2 keep-alive: the idle time before a ping, and the ping's timeout. A leader that vanishes without closing its
+/// connection must not stall a watch.
 const KEEP_ALIVE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_millis(1000));
 
-/// One member, asked for one cluster.
+/// A gRPC client for one member. Every call names the cluster that it is meant for.
 type Stub = GrpcClient<Route>;
 type Route = InterceptedService<Channel, For>;
 
-/// Why a call has failed, as the end of a sentence that begins with who was asked.
+/// Returns why a call failed, as the end of a sentence that begins with the member that was asked.
 #[must_use]
 pub fn reason(status: &tonic::Status) -> String {
     let mut causes = std::iter::successors(std::error::Error::source(status), |cause| cause.source());
     match status.code() {
         Code::Unimplemented => "is in no cluster yet".to_owned(),
-        // The connection was there, and did not speak gRPC, or not any more.
+        // The connection was established, but the peer did not speak gRPC, or stopped doing so.
         Code::Unknown | Code::Internal
             if causes.next().is_some() || status.message().contains("h2 protocol error") =>
         {
@@ -96,22 +96,22 @@ pub fn reason(status: &tonic::Status) -> String {
     }
 }
 
-/// Why there is no answer.
+/// Why a request to the metadata service failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClientError {
     /// The state rejects the command.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// No leader answered before the deadline. The command may have been done, or may still be.
+    /// No leader replied before the deadline. The command may have been applied, or may still be applied later.
     #[error("metadata service unreachable ({last})")]
     Unavailable {
-        /// What the last attempt met.
+        /// The error of the last attempt.
         last: String,
     },
-    /// Whoever is at the addresses that are known belongs to another cluster.
+    /// The members at the known addresses belong to another cluster.
     #[error("no member of this cluster is known ({last})")]
     AnotherCluster {
-        /// What the last attempt met.
+        /// The error of the last attempt.
         last: String,
     },
     /// The cluster is secure, and this client's identity does not allow the call.
@@ -122,39 +122,39 @@ pub enum ClientError {
         /// What the member said.
         message: String,
     },
-    /// An answer that is none: a member of another version.
+    /// The reply cannot be decoded, as when the member runs another version.
     #[error("cannot decode the reply of the metadata service: {0}")]
     Answer(#[from] EnvelopeError),
-    /// An answer to something else.
+    /// The reply is of another kind than the request calls for.
     #[error("unexpected reply from the metadata service")]
     Unexpected,
 }
 
-/// A client of the metadata service. Cheap to clone; clones share what they have learnt.
+/// A client of the metadata service. Cheap to clone; clones share their connections and what they know of the members.
 #[derive(Clone, Debug)]
 pub struct MetadataClient {
     peers: Arc<Mutex<Peers>>,
-    /// Where connections and background work live; `None` for that of whoever asks.
+    /// The runtime of connections and background tasks. `None` means the caller's runtime.
     home: Option<Handle>,
     deadline: Duration,
-    /// Until one member counts as not answering.
+    /// The timeout of an attempt at one member.
     attempt: Duration,
-    /// Told when another member is known to lead.
+    /// Notified when another member is known to lead.
     news: Arc<Notify>,
-    /// Sent with every proposal.
+    /// The actor and the cause for the history, sent with every proposal.
     claim: Claim,
     identity: Identity,
 }
 
-/// What one attempt brought.
+/// The result of one attempt at one member.
 enum Attempt<T> {
     Answered(T),
     Redirected(grpc::Redirect),
 }
 
 impl MetadataClient {
-    /// A client that begins with these control addresses (`host:port`), in this order. Made on a tokio runtime, it
-    /// lives there; made outside of one, it lives wherever it is first used. Connects when first used.
+    /// Returns a client that starts with these control addresses (`host:port`), in this order, and connects on first use.
+    /// Its connections run on the current tokio runtime or, if there is none, on the runtime that first uses them.
     #[must_use]
     pub fn new(addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self {
@@ -170,49 +170,50 @@ impl MetadataClient {
         }
     }
 
-    /// The same client, which proves and expects what `identity` says. Call it before the first request.
+    /// Sets the identity with which the client authenticates itself and verifies members. Call it before the first request.
     #[must_use]
     pub fn with_identity(mut self, identity: Identity) -> Self {
         self.identity = identity;
         self
     }
 
-    /// The identity with which it connects.
+    /// Returns the identity with which the client connects.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// The same client with another deadline for each request.
+    /// Sets the deadline of each request.
     #[must_use]
     pub fn with_deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
         self
     }
 
-    /// The same client, whose commands the history attributes to `actor`, usually `user@host`. The leader keeps the
-    /// first 64 bytes, and does not verify them. A secure cluster records the name of the credential instead.
+    /// Makes the history attribute this client's commands to `actor`, usually `user@host`. The leader keeps the first 64
+    /// bytes, and does not verify them. A secure cluster records the name of the credential instead.
     #[must_use]
     pub fn with_actor(mut self, actor: &str) -> Self {
         self.claim.actor = Some(actor.to_owned());
         self
     }
 
-    /// The same client for an agent that is stopping: the history gives that as the cause of the moves it requests.
+    /// Marks the client as that of a stopping agent. The history then gives the shutdown as the cause of the moves it
+    /// requests.
     #[must_use]
     pub fn for_shutdown(mut self) -> Self {
         self.claim.is_shutdown = true;
         self
     }
 
-    /// The same client for this cluster alone. Otherwise it is for the first one that gives it a map.
+    /// Binds the client to `cluster`. Otherwise the client binds itself to the first cluster that sends it a map.
     #[must_use]
     pub fn for_cluster(self, cluster: ClusterId) -> Self {
         self.lock().cluster = Some(cluster);
         self
     }
 
-    /// Proposes a command; answers once it is committed and applied.
+    /// Proposes a command, and returns the reply once the command is committed and applied.
     ///
     /// # Errors
     /// [`ClientError::Refused`] if the state rejects it; [`ClientError::Unavailable`] if the outcome is unknown.
@@ -221,7 +222,8 @@ impl MetadataClient {
         self.send(Proposed::Command(Box::new(command))).await
     }
 
-    /// An older leader could not even decode a request of a higher level, and so not say why it fails.
+    /// Checks the level on the client's side. An older leader cannot decode a request of a higher level, and so cannot
+    /// explain its refusal.
     async fn require_level(&self, needed: Level) -> Result<(), ClientError> {
         if needed > self.lock().level {
             self.map_without_volumes().await?.require_level(needed)?;
@@ -238,7 +240,7 @@ impl MetadataClient {
         self.send(Proposed::RaiseLevel).await.map(drop)
     }
 
-    /// Asks for fresh bands, wherever placement puts them. May answer fewer than asked for.
+    /// Requests fresh bands on the drives that placement chooses. May return fewer bands than requested.
     ///
     /// # Errors
     /// As [`MetadataClient::propose`]; [`Refusal::NoSpace`] and [`Refusal::TooFewDomains`] among the refusals.
@@ -249,7 +251,7 @@ impl MetadataClient {
         }
     }
 
-    /// Asks for a fresh chunk to rebuild a column into, wherever placement puts it.
+    /// Requests a fresh chunk for the rebuild of a column, on the drive that placement chooses.
     ///
     /// # Errors
     /// As [`MetadataClient::propose`]; [`Refusal::BandConflict`] and [`Refusal::NoSuchBand`] among the refusals.
@@ -260,7 +262,7 @@ impl MetadataClient {
         }
     }
 
-    /// The cluster map as of now.
+    /// Returns the current cluster map.
     ///
     /// # Errors
     /// [`ClientError::Unavailable`] without a leader.
@@ -268,7 +270,7 @@ impl MetadataClient {
         self.read_map(false).await
     }
 
-    /// Like [`Self::map`], for a caller that needs no volume. An older leader sends them all the same.
+    /// Like [`Self::map`], for a caller that needs no volumes. An older leader sends the volumes anyway.
     ///
     /// # Errors
     /// As [`Self::map`].
@@ -286,7 +288,7 @@ impl MetadataClient {
         }
     }
 
-    /// What the owner of the volume's new epoch needs; `None` unless the volume is recovering.
+    /// Returns what the owner of the volume's new epoch needs to recover it. `None` unless the volume is recovering.
     ///
     /// # Errors
     /// [`ClientError::Unavailable`] without a leader.
@@ -316,7 +318,7 @@ impl MetadataClient {
         }
     }
 
-    /// The volume's bands as they are now; `None` if there is no such volume.
+    /// Returns the volume's current bands, or `None` if there is no such volume.
     ///
     /// # Errors
     /// [`ClientError::Unavailable`] without a leader.
@@ -339,7 +341,7 @@ impl MetadataClient {
         }
     }
 
-    /// How the Raft group and the space are.
+    /// Returns the status of the Raft group and of the cluster's space.
     ///
     /// # Errors
     /// [`ClientError::Unavailable`] without a leader.
@@ -350,12 +352,12 @@ impl MetadataClient {
         }
     }
 
-    /// Returns the leader's assessment of the cluster, at every level.
+    /// Returns the leader's assessment of the cluster's health. This works at every cluster level.
     ///
     /// # Errors
     /// [`ClientError::Unavailable`] without a leader; [`Refusal::NeedsLevel`] if the leader's release assesses nothing.
     pub async fn health(&self) -> Result<ClusterHealth, ClientError> {
-        // The map finds the leader. A follower of an older release would reject the query instead of redirecting it.
+        // Reading the map finds the leader. A follower of an older release would reject the query instead of redirecting it.
         if !self.lock().level.supports(Feature::HealthQuery) {
             self.map().await?;
         }
@@ -401,7 +403,8 @@ impl MetadataClient {
         }
     }
 
-    /// Returns the secrets of the adapters that are attached to `volume`, also to an operator of its pool.
+    /// Returns the secrets of the adapters that are attached to `volume`. An operator of the volume's pool may call this
+    /// too.
     ///
     /// # Errors
     /// [`ClientError`]; a refusal below level 7.
@@ -416,10 +419,11 @@ impl MetadataClient {
         }
     }
 
-    /// Keeps a session of `incarnation` with the leader, by heartbeats. The receiver turns `false` when the incarnation
-    /// has been declared dead: the process must then exit. Ends when the receiver and its clones are dropped.
+    /// Keeps a session of `incarnation` with the leader, by heartbeats. The receiver changes to `false` when the incarnation
+    /// has been declared dead, and the process must then exit. The session ends when the receiver and its clones are
+    /// dropped.
     ///
-    /// It runs where the client lives: on a runtime that nothing blocks for longer than a heartbeat.
+    /// The session runs on the client's runtime, which must never be blocked for longer than a heartbeat interval.
     #[must_use]
     pub fn session(&self, incarnation: IncarnationId) -> watch::Receiver<bool> {
         let (sender, receiver) = watch::channel(true);
@@ -442,7 +446,7 @@ impl MetadataClient {
         receiver
     }
 
-    /// The cluster that it calls, as [`Cluster::group_id`](weft_state::map::Cluster::group_id), once that is known.
+    /// Returns the [`Cluster::group_id`](weft_state::map::Cluster::group_id) of the client's cluster, once it is known.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
         self.lock().cluster
@@ -454,7 +458,7 @@ impl MetadataClient {
         self.lock().addresses.iter().cloned().collect()
     }
 
-    /// Learns the members' addresses, and forgets those of nodes that are gone or have moved.
+    /// Learns the members' addresses from `map`, and forgets the addresses of nodes that are gone or have moved.
     pub fn learn(&self, map: &ClusterMap) {
         self.lock().learn(map);
     }
@@ -500,7 +504,7 @@ impl MetadataClient {
         self.query_with(query, false)
     }
 
-    /// A plain function that returns a box, so that the decoder of every answer is compiled in this crate alone.
+    /// A plain function that returns a boxed future, so that the decoder of every reply is compiled in this crate alone.
     fn query_with(&self, query: Query, without_volumes: bool) -> BoxFuture<'_, Result<Answer, ClientError>> {
         self.query_now(query, without_volumes).boxed()
     }
@@ -536,8 +540,9 @@ impl MetadataClient {
         )
     }
 
-    /// Asks the presumed leader, and then searches for one, until there is an answer or the deadline has passed. It stops
-    /// waiting for a silent node once another is known to lead: a leader that is cut off would cost a takeover seconds.
+    /// Asks the presumed leader, and then searches for the leader, until a reply arrives or the deadline passes. The wait
+    /// for a silent node ends once another node is known to lead, since a leader that is cut off would delay a takeover by
+    /// seconds.
     async fn ask<T, F>(&self, mut call: impl FnMut(Stub) -> F) -> Result<T, ClientError>
     where
         F: Future<Output = Result<Attempt<T>, tonic::Status>>,
@@ -603,7 +608,8 @@ impl MetadataClient {
                     Err(_) => {
                         last = format!("{address}: no answer in time");
                         self.timed_out(&address);
-                        // Its connection has survived the keep-alive, so it is slow. Each repeat adds to its load.
+                        // The connection has survived the keep-alive, so the member is slow. Each repetition adds to its
+                        // load.
                         timeouts.insert(address, timeout * 2);
                     }
                 }
@@ -622,7 +628,7 @@ impl MetadataClient {
     /// Notes that the member at `address` has denied a call for `reason`. Returns whether the call is worth repeating.
     fn may_pass_later(&self, reason: &str, address: &str, denied_by: &mut BTreeSet<String>) -> bool {
         let was_denied_before = !denied_by.is_empty();
-        // That member's clock may be wrong.
+        // The clock of a member that reports an expiry may be wrong.
         let asks_another = denied_by.insert(address.to_owned()) && denied_by.len() < EXPIRY_OPINIONS;
         // The connection may be from before the cluster required TLS.
         let was_plain = reason == Denial::NoCertificate.reason() && self.identity.dials_tls();
@@ -636,7 +642,7 @@ impl MetadataClient {
             .map(|(address, route)| (address, stub(route)))
     }
 
-    /// Returns the node to ask next, other than those in `pending`.
+    /// Returns the member to ask next, skipping the addresses in `pending`.
     fn pick_route(&self, pending: &BTreeSet<String>) -> Option<(String, Route)> {
         let mut peers = self.lock();
         let address = peers.next_address(Instant::now(), pending)?;
@@ -652,14 +658,14 @@ impl MetadataClient {
         self.lock().redirected(asked, redirect)
     }
 
-    /// A member has shown that it leads.
+    /// Notes that the member at `address` has shown that it leads.
     fn leads(&self, address: &str) {
         if self.lock().confirm(address) {
             self.news.notify_waiters();
         }
     }
 
-    /// Waits until somebody else than `address` is held to lead.
+    /// Waits until a member other than `address` is believed to lead.
     async fn another_leads(&self, address: &str) {
         loop {
             let news = self.news.notified();
@@ -678,7 +684,8 @@ impl MetadataClient {
         self.lock().timed_out(address);
     }
 
-    /// Asks there no more, until a map has it again. Not if that is the last address.
+    /// Stops using `address` until a map names it again. Returns `false`, and keeps the address, if no other address is
+    /// known.
     fn forget(&self, address: &str) -> bool {
         let mut peers = self.lock();
         let others = peers.addresses.iter().any(|known| known != address);
@@ -700,7 +707,7 @@ fn stub(route: Route) -> Stub {
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// A connection to a control port, made when it is first used.
+/// Returns a channel to a control port, which connects when it is first used.
 pub(crate) fn connect(address: &str, identity: &Identity) -> Option<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .ok()?

@@ -1,17 +1,19 @@
 //! A member of the Raft group, as a service inside an agent.
 //!
-//! Every agent runs one. Voters hold the log and the state; an agent that is not chosen has an empty one and redirects,
-//! until the leader asks it to join. The first agent [`MetadataService::bootstrap`]s the group.
+//! Every agent runs a member. Voters hold the log and the state. The member of an agent that the leader has not asked to
+//! join is empty, and redirects callers. The first agent [`MetadataService::bootstrap`]s the group.
 //!
-//! - `grpc`: what clients call; `network`: what members call;
-//! - `admission`: whether this member may take part; `addresses`: where members that have moved are;
-//! - `driver`: the leader's duties; `membership`: who votes; `idle`: when openraft's election timer runs;
-//! - `reports`: what agents tell the leader; `policies`: what it decides from that;
+//! - `grpc`: the calls of clients; `network`: the calls between members;
+//! - `admission`: whether this member may take part; `addresses`: the new addresses of members that have moved;
+//! - `driver`: the leader's duties; `membership`: the choice of voters; `idle`: when openraft's election timer runs;
+//! - `reports`: the agents' reports to the leader; `policies`: the leader's decisions from those reports;
 //! - `issuer`, `security`: certificates; `rights`: what each caller may propose and read.
 //!
-//! Its listener is the agent's, and authenticates callers: [`MetadataService::add_to`] puts the services beside others.
+//! The agent owns the listener, which authenticates callers. [`MetadataService::add_to`] adds the member's gRPC services to
+//! it.
 //!
-//! What drives openraft answers in boxes: an `async fn` is compiled by whoever awaits it, and openraft with it.
+//! Functions that drive openraft return boxed futures. An `async fn` would be compiled, with openraft, in every calling
+//! crate.
 
 mod addresses;
 mod admission;
@@ -70,7 +72,7 @@ pub use issuer::Issuer;
 pub use monitor::Monitor;
 pub use network::RaftService;
 
-/// The folder of the log.
+/// The directory of the Raft log.
 const LOG: &str = "log";
 
 /// How long a leader waits for its successor's election. Guessed: several rounds of an election.
@@ -78,23 +80,23 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 type RaftGroup = openraft::Raft<TypeConfig, StateMachine>;
 
-/// What a member needs to know.
+/// The configuration of a member.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Where log, state and snapshots are kept. One member at a time.
+    /// The directory of the log, the state and the snapshots. Only one member may use it at a time.
     pub directory: PathBuf,
-    /// Who this is: [`member`](weft_state::map::member).
+    /// This member's ID: see [`member`](weft_state::map::member).
     pub member: u64,
-    /// Which cluster it is a member of; `None` for one that is to begin it.
+    /// The member's cluster. `None` for a member that is going to bootstrap a cluster.
     pub cluster: Option<ClusterId>,
-    /// Raft's times.
+    /// Raft's intervals and timeouts.
     pub timing: Timing,
-    /// With which it connects to other members.
+    /// The identity with which this member connects to other members.
     pub identity: Identity,
 }
 
 impl Config {
-    /// With the usual times.
+    /// Returns a configuration with the default timing.
     #[must_use]
     pub fn new(directory: impl Into<PathBuf>, member: u64) -> Self {
         Self {
@@ -107,19 +109,19 @@ impl Config {
     }
 }
 
-/// Raft's times, and how long the log gets.
+/// Raft's intervals and timeouts, and the length of the log between snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Between a leader's heartbeats.
+    /// The interval between a leader's heartbeats.
     pub heartbeat: Duration,
-    /// A follower stands for election after a silence of `election_max` (the leader's lease) and a time drawn
-    /// from this …
+    /// The lower bound of the random election timeout. A follower stands for election after it has received nothing from the
+    /// leader for `election_max` (the leader's lease) plus that timeout.
     pub election_min: Duration,
-    /// … to this.
+    /// The upper bound of the random election timeout, and the length of the leader's lease.
     pub election_max: Duration,
-    /// Entries between snapshots.
+    /// The number of log entries between snapshots.
     pub snapshot_entries: u64,
-    /// A voter that has not answered the leader for longer gives its vote to another member, if there is one.
+    /// A voter that has not replied to the leader for longer than this is replaced by another member, if there is one.
     pub voter_patience: Duration,
 }
 
@@ -127,44 +129,44 @@ impl Default for Timing {
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(128),
-            // Together a silence of 400 to 500 ms: a heartbeat may be 270 ms late or two of them lost, and an unplanned
-            // failover has more than 1.4 of its two seconds for the lease, the fence and the scan.
+            // An election starts after 400 to 500 ms of silence. So a heartbeat may be 270 ms late, or two may be lost, and
+            // an unplanned failover keeps more than 1.4 of its two seconds for the lease, the fence and the scan.
             election_min: Duration::from_millis(150),
             election_max: Duration::from_millis(250),
             snapshot_entries: 2000,
-            // Servers with much memory and many drives take five minutes and more to start again, and nobody shall lose
-            // its vote by that. Longer would only lengthen the time in which one more loss may leave no majority.
+            // Servers with much memory and many drives take five minutes or more to reboot, which should not cost a voter
+            // its vote. A longer timeout would only extend the time in which one more loss may leave no majority.
             voter_patience: Duration::from_secs(600),
         }
     }
 }
 
-/// Why a member did not start or begin.
+/// Why a member could not start, bootstrap a cluster or commit a command.
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
-    /// Its files could not be opened or read.
+    /// The member's files could not be opened or read.
     #[error("metadata storage: {0}")]
     Storage(#[from] io::Error),
-    /// What is in its files cannot be used any more.
+    /// The contents of the member's files are damaged.
     #[error(
         "{damage}. If most other voters run, move {} away and start the agent again: it takes part as another member",
         .directory.display()
     )]
     Damaged {
-        /// Of what, and how.
+        /// Which file is damaged, and how.
         damage: io::Error,
-        /// The member's files, which nothing else needs.
+        /// The directory of the member's files, which nothing else needs.
         directory: PathBuf,
     },
     /// openraft stopped, or was set up wrongly.
     #[error("raft: {0}")]
     Raft(String),
-    /// The state rejects what was asked.
+    /// The state rejects the command.
     #[error(transparent)]
     Refused(#[from] Refusal),
 }
 
-/// A running member. Dropping it leaves its tasks running; [`MetadataService::shutdown`] ends them.
+/// A running member. Dropping the value leaves the member's tasks running; [`MetadataService::shutdown`] ends them.
 #[derive(Debug)]
 pub struct MetadataService {
     raft: RaftGroup,
@@ -180,8 +182,8 @@ pub struct MetadataService {
 }
 
 impl MetadataService {
-    /// Opens the member's storage and starts it. It takes part once it serves ([`MetadataService::add_to`]) and is
-    /// a member, by [`MetadataService::bootstrap`] or because the leader has asked it to join.
+    /// Opens the member's storage and starts the member. It takes part in Raft once its services are served
+    /// ([`MetadataService::add_to`]) and it is in the group, by [`MetadataService::bootstrap`] or at the leader's request.
     ///
     /// # Errors
     /// [`ServiceError`] if the storage does not open or is damaged.
@@ -190,8 +192,8 @@ impl MetadataService {
     }
 
     /// Like [`MetadataService::start`], but the member takes part only after the other nodes have confirmed that it is
-    /// neither outdated nor a copy of a running node ([`MetadataService::admission`]). It tells them that it is at
-    /// `control_address`, and finds them through its own map and [`MetadataService::set_guide`].
+    /// neither outdated nor a copy of a running node ([`MetadataService::admission`]). The member announces
+    /// `control_address` to those nodes, and finds them through its own map and [`MetadataService::set_guide`].
     ///
     /// # Errors
     /// As [`MetadataService::start`].
@@ -213,7 +215,7 @@ impl MetadataService {
         let (folder, files) = (directory.clone(), directory.clone());
         let (log, machine) = tokio::task::spawn_blocking(move || {
             let log = LogStore::open(&directory.join(LOG), SEGMENT_BYTES)?;
-            // A restart replays an eighth of what a snapshot alone would leave to it.
+            // A restart replays only an eighth of the entries that it would replay from a snapshot alone.
             let machine = StateMachine::open(&directory, log.end(), timing.snapshot_entries / 8)?;
             machine.check_covers(log.purged())?;
             Ok::<_, io::Error>((log, machine))
@@ -289,11 +291,11 @@ impl MetadataService {
         })
     }
 
-    /// Begins a group of this one member, and a cluster, of which `first` is this node. It must be [`NodeId`] 1. The
-    /// cluster gets the highest level that `first` supports. May be repeated after a crash.
+    /// Creates a Raft group of this one member, and a cluster with `first` as this node, which must be [`NodeId`] 1. The
+    /// cluster gets the highest level that `first` supports. The call may be repeated after a crash.
     ///
     /// # Errors
-    /// [`ServiceError`] if the group has begun otherwise, or the state rejects the commands.
+    /// [`ServiceError`] if the group was already created differently, or the state rejects the commands.
     pub fn bootstrap(&self, cluster: Cluster, first: NewNode) -> BoxFuture<'_, Result<NodeId, ServiceError>> {
         self.begin(cluster, first).boxed()
     }
@@ -314,7 +316,7 @@ impl MetadataService {
             .await
             .map_err(|error| ServiceError::Raft(error.to_string()))?;
         self.write(Command::Init(cluster)).await?;
-        // A command of its own, because the first release refuses a log that has it. It would drop a field of `Init`.
+        // The level is a separate command, so that the first release refuses the log. It would ignore a new field of `Init`.
         let level = first.max_level.min(Level::MAX);
         // An interrupted `init` of an older release may have added the node already; that cluster keeps its level.
         if self
@@ -339,7 +341,7 @@ impl MetadataService {
         Ok(response.data.accepted()?)
     }
 
-    /// Puts its services beside others of the same server.
+    /// Adds the member's gRPC services to the routes of a server.
     #[must_use]
     pub fn add_to(&self, routes: Routes) -> Routes {
         let service = ClientService {
@@ -371,8 +373,8 @@ impl MetadataService {
             .add_service(InterceptedService::new(members, self.own.clone()))
     }
 
-    /// Names the client of this node's agent; the first one counts. A node that does not vote hears nothing from the
-    /// Raft group, and learns from that client where to send a command line that asks it for the leader.
+    /// Sets the client of this node's agent. Only the first call counts. A node outside the Raft group receives nothing from
+    /// the group, so it learns from that client where to redirect a caller that looks for the leader.
     pub fn set_guide(&self, client: &MetadataClient) {
         self.guide.get_or_init(|| client.clone());
     }
@@ -386,7 +388,7 @@ impl MetadataService {
     /// Whether this member has ever been part of a group.
     ///
     /// # Errors
-    /// [`ServiceError`] if it has stopped.
+    /// [`ServiceError`] if the member has stopped.
     pub fn is_initialized(&self) -> BoxFuture<'_, Result<bool, ServiceError>> {
         let initialized = self.raft.is_initialized();
         initialized
@@ -394,7 +396,7 @@ impl MetadataService {
             .boxed()
     }
 
-    /// The map as this member has applied it; may lag behind the leader's.
+    /// Returns the map as this member has applied it, which may lag behind the leader's map.
     #[must_use]
     pub fn local_map(&self) -> watch::Receiver<Arc<ClusterMap>> {
         self.shared.watch_map()
@@ -406,11 +408,11 @@ impl MetadataService {
         self.shared.read(ClusterState::clone)
     }
 
-    /// Whether the member has stopped by itself, as it does when it cannot keep on disk what it has to promise. It
-    /// takes part in nothing any more; another one can be started on its files after [`MetadataService::shutdown`].
+    /// Whether the member has stopped by itself, as it does when it cannot persist what Raft requires. A stopped member
+    /// takes no further part. A new member can be started on the same files after [`MetadataService::shutdown`].
     #[must_use]
     pub fn has_stopped(&self) -> bool {
-        // The leader's duties rest on the others, and end with openraft.
+        // The tasks of the leader's duties wait on other members too, and end when openraft does.
         self.tasks.iter().any(JoinHandle::is_finished)
     }
 
@@ -487,7 +489,7 @@ impl MetadataService {
         async { tokio::time::timeout(TRANSFER_TIMEOUT, transfer).await.ok()? }.boxed()
     }
 
-    /// Stops the member. Its files are closed when this and every service of it are gone.
+    /// Stops the member. Its files are closed once this value and all the member's gRPC services are dropped.
     pub fn shutdown(mut self) -> BoxFuture<'static, ()> {
         async move {
             for task in self.tasks.drain(..) {
@@ -502,8 +504,8 @@ impl MetadataService {
     }
 }
 
-/// Whether a member that kept its files in `directory` finds there what it has promised as a voter. Without it another
-/// one has to be started, under another number.
+/// Whether `directory` still has the Raft log, and so what its member has promised as a voter. Without the log, the node has
+/// to start a new member with another ID.
 #[must_use]
 pub fn has_log(directory: &Path) -> bool {
     match std::fs::read_dir(directory.join(LOG)) {
@@ -512,7 +514,7 @@ pub fn has_log(directory: &Path) -> bool {
                 .extension()
                 .is_some_and(|extension| extension == "wal")
         }),
-        // It may be there: to open it will say what is wrong.
+        // The log may exist. Opening it will report what is wrong.
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     }
 }
@@ -528,14 +530,14 @@ fn successor(raft: &RaftGroup, eligible: &BTreeSet<NodeId>) -> Option<u64> {
         .max_by_key(|voter| replicated.get(voter).copied().flatten())
 }
 
-/// Whether openraft has ended here. What its server's metrics said last stays as it was: who led then leads for ever by
-/// them.
+/// Whether openraft has stopped on this member. Its server metrics then keep their last values, and would name the last
+/// leader forever.
 fn has_stopped(raft: &RaftGroup) -> bool {
     raft.metrics().borrow_watched().running_state.is_err()
 }
 
-/// How many of `members` vote where `wished` shall: 5, 3 or 1, since an even number only adds a way to fail. `None` of
-/// none.
+/// Returns how many of `members` should vote if `wished` voters are requested: 5, 3 or 1, since an even number only adds a
+/// way to fail. `None` if either argument is 0.
 #[must_use]
 pub fn voters_among(wished: usize, members: usize) -> Option<usize> {
     [5, 3, 1]
@@ -543,8 +545,8 @@ pub fn voters_among(wished: usize, members: usize) -> Option<usize> {
         .find(|count| *count <= wished && *count <= members)
 }
 
-/// What arrives on a listener. Without delay: a server that is given its connections does not set that by itself, and
-/// an answer of two packets then waits 40 ms for an acknowledgement.
+/// Returns the connections of a listener, with `TCP_NODELAY` set. A tonic server that is given its connections does not set
+/// that option itself, and a reply of two packets then waits 40 ms for an acknowledgement.
 pub fn incoming(listener: TcpListener) -> TcpIncoming {
     TcpIncoming::from(listener).with_nodelay(Some(true))
 }
@@ -559,14 +561,14 @@ fn raft_config(timing: Timing) -> Result<openraft::Config, ServiceError> {
         snapshot_policy: SnapshotPolicy::LogsSinceLast(timing.snapshot_entries),
         max_in_snapshot_log_to_keep: timing.snapshot_entries / 2,
         replication_lag_threshold: timing.snapshot_entries * 2,
-        // A member that was cut off must not depose a leader that works, when it comes back.
+        // A member that returns from a partition must not depose a working leader.
         enable_pre_vote: Some(true),
         // `idle` enables elections once the member is admitted.
         enable_elect: false,
         // A restarted leader would campaign at once: before its admission, and without a pre-vote.
         enable_leader_restore: Some(false),
-        // A follower that has lost entries and does not notice, such as one of an older release, catches up again.
-        // Otherwise its replication would be stuck until the next election.
+        // Lets a follower catch up that has lost entries without noticing, as a follower of an older release can. Otherwise
+        // its replication would be stuck until the next election.
         allow_log_reversion: Some(true),
         ..openraft::Config::default()
     }

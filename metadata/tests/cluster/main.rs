@@ -1,5 +1,5 @@
-//! Clusters of members in one process, over loopback sockets. Each member has a runtime of its own, so that killing it
-//! ends every task it has, in the middle of whatever it was doing.
+//! Tests of Raft groups whose members run in one process and connect over loopback sockets. Each member has its own runtime,
+//! so killing a member ends all its tasks in the middle of whatever they were doing.
 //!
 //! Nothing here depends on speed: tests wait for conditions, with a deadline that only a defect reaches.
 
@@ -55,12 +55,12 @@ fn runtime() -> Runtime {
         .unwrap()
 }
 
-/// One agent, as far as metadata goes: a member, and a session of its incarnation.
+/// The metadata side of one agent: a Raft member, and the session of the agent's incarnation.
 struct Member {
     node: NodeId,
     address: SocketAddr,
     directory: PathBuf,
-    /// How often it has lost that.
+    /// How often the member has lost `directory`. The count is part of the member ID.
     data_dir: u32,
     running: Option<Running>,
 }
@@ -68,7 +68,7 @@ struct Member {
 struct Running {
     runtime: Runtime,
     service: Arc<MetadataService>,
-    /// Of its agent, once it has one.
+    /// The session of the agent's incarnation, once one has started.
     session: Option<watch::Receiver<bool>>,
 }
 
@@ -76,7 +76,7 @@ struct Cluster {
     id: ClusterId,
     members: Vec<Member>,
     client: MetadataClient,
-    /// The tests' own tasks.
+    /// The runtime of the test's own tasks.
     runtime: Runtime,
     _directory: TempDir,
 }
@@ -87,7 +87,7 @@ impl Member {
         self.start_with(timing, None);
     }
 
-    /// Starts it and, before it serves, makes it the first member of the cluster that `begins`.
+    /// Starts the member. With `begins`, the member bootstraps that cluster before it serves.
     fn start_with(&mut self, timing: Timing, begins: Option<ClusterIdentity>) {
         let runtime = runtime();
         let mut config = Config::new(&self.directory, member(self.node, self.data_dir));
@@ -110,7 +110,7 @@ impl Member {
         });
     }
 
-    /// Ends every task where it stands.
+    /// Ends all the member's tasks abruptly, as a crash would.
     fn kill(&mut self) {
         if let Some(Running { runtime, service, .. }) = self.running.take() {
             runtime.shutdown_timeout(Duration::from_secs(10));
@@ -150,7 +150,7 @@ async fn bind(address: SocketAddr) -> tokio::net::TcpListener {
 }
 
 impl Cluster {
-    /// `count` members, of which `voters` vote; every one with a live incarnation.
+    /// Starts `count` members, of which `voters` vote. Each node gets a live incarnation.
     fn start(count: u32, voters: u8, timing: Timing) -> Self {
         Self::start_as(CLUSTER, count, voters, timing)
     }
@@ -204,7 +204,7 @@ impl Cluster {
         cluster
     }
 
-    /// A new incarnation, with a session from the member's own runtime.
+    /// Starts a new incarnation on a node, with a session on that member's own runtime.
     fn enliven(&mut self, index: usize) -> IncarnationId {
         let node = self.members[index].node;
         let key = u64::from(std::process::id()) << 32 | u64::from(unique());
@@ -329,7 +329,7 @@ fn volume(pool: PoolId, name: &str) -> Command {
 #[test]
 fn a_client_finds_the_leader_and_the_refusal_comes_back_typed() {
     let cluster = Cluster::start(3, 3, Timing::default());
-    // A client that knows nobody but a follower.
+    // The client knows only the address of a follower.
     let leader = cluster.leader();
     let follower = cluster.members[(leader + 1) % 3].address.to_string();
     let client = MetadataClient::new([follower]).with_deadline(PATIENCE);
@@ -443,7 +443,7 @@ fn the_volumes_of_a_killed_agent_go_to_the_living() {
         let map = cluster.map();
         (1..=6).all(|id| owner(&map, id).is_some())
     });
-    // The one that dies is a follower once, and the leader once.
+    // The victim is first a follower, and then the leader.
     for victim in [(cluster.leader() + 1) % 3, cluster.leader()] {
         let node = cluster.members[victim].node;
         let killed = Instant::now();
@@ -466,7 +466,7 @@ fn the_volumes_of_a_killed_agent_go_to_the_living() {
     }
 }
 
-/// One answer has room for 8,192.
+/// One reply holds at most 8,192 bands, so the client has to read several pages.
 #[test]
 fn a_volume_of_very_many_bands_is_granted_with_all_of_them() {
     const BANDS: usize = 20_000;
@@ -558,7 +558,7 @@ fn a_leader_whose_disk_fails_takes_no_agent_with_it() {
     let pool = cluster.pool();
     let incarnations = cluster.map().incarnations;
     let failed = cluster.leader();
-    // Its next snapshot finds no directory.
+    // Make the leader's next snapshot fail, by replacing the snapshot directory with a file.
     let directory = cluster.members[failed].directory.clone();
     let (snapshots, aside) = (directory.join("snapshots"), directory.join("aside"));
     std::fs::rename(&snapshots, &aside).unwrap();
@@ -573,7 +573,7 @@ fn a_leader_whose_disk_fails_takes_no_agent_with_it() {
         }
         has_stopped(cluster)
     });
-    // A volume goes to the node that it prefers if the leader hears it, and to nobody who is dead.
+    // A volume goes to its preferred node only if that node is live and the leader receives its heartbeats.
     let is_heard = |cluster: &Cluster, node: NodeId| {
         let name = format!("volume-{}", unique());
         let Command::CreateVolume(new) = volume(pool, &name) else {
@@ -592,7 +592,7 @@ fn a_leader_whose_disk_fails_takes_no_agent_with_it() {
         });
         owner == Some(node)
     };
-    // One may have been silent for too long on a busy machine; the leader that failed would have been all of them.
+    // On a busy machine one agent may time out. The defect under test would make all agents time out.
     cluster.wait("agents to be heard by another leader", |cluster| {
         (1..=3).map(NodeId).any(|node| is_heard(cluster, node))
     });
@@ -603,7 +603,7 @@ fn a_leader_whose_disk_fails_takes_no_agent_with_it() {
             .any(|incarnation| now.contains_key(incarnation))
     );
 
-    // Another member takes over its files in the same process as soon as they can be used.
+    // A new member in the same process can open the files as soon as they are usable again.
     let mut config = Config::new(&directory, member(cluster.members[failed].node, 0));
     config.timing = timing;
     let start = || {
@@ -627,7 +627,7 @@ fn a_leader_without_a_majority_keeps_no_session() {
     let leader = cluster.leader();
     let node = cluster.members[leader].node;
     let incarnation = cluster.map().nodes[&node].incarnation.unwrap();
-    // An agent that reaches nobody else.
+    // This client stands for an agent that reaches only the leader.
     let client = MetadataClient::new([cluster.members[leader].address.to_string()]);
     let _session = {
         let _entered = cluster.runtime.enter();
@@ -671,7 +671,7 @@ fn five_voters_lose_two_and_a_late_one_comes_back_by_snapshot() {
     let late = (leader + 1) % 5;
     cluster.members[late].kill();
     cluster.members[leader].kill();
-    // Far more than the log keeps beside a snapshot.
+    // Write far more entries than the log keeps beside a snapshot.
     for index in 0..150 {
         cluster.propose(drive(NodeId(1), &format!("drive-{index}")));
     }
@@ -682,7 +682,7 @@ fn five_voters_lose_two_and_a_late_one_comes_back_by_snapshot() {
         cluster.members.iter().all(|member| member.state() == expected)
     });
     assert_eq!(cluster.map().drives.len(), 150);
-    // And by their own files, all at once.
+    // All members also restart at once from their own files.
     cluster.members.iter_mut().for_each(Member::kill);
     for index in 0..5 {
         cluster.members[index].start(timing);
@@ -706,7 +706,7 @@ fn voters_that_are_lost_one_after_the_other_leave_a_group_that_decides() {
         let status = cluster
             .ask(|client| async move { client.status().await })
             .unwrap();
-        // The one that leads, or another one.
+        // The first victim is the leader, and the second is another voter.
         let victim = if lost.is_empty() {
             status.leader
         } else {
@@ -720,7 +720,7 @@ fn voters_that_are_lost_one_after_the_other_leave_a_group_that_decides() {
         lost.push(victim);
         cluster.wait("somebody else to vote", |cluster| vote(cluster, victim));
     }
-    // They come back as voters by their own account, and follow.
+    // The lost members come back believing that they are voters, and must follow the new group.
     for node in lost {
         cluster.members[node.0 as usize - 1].start(timing);
     }
@@ -733,7 +733,7 @@ fn voters_that_are_lost_one_after_the_other_leave_a_group_that_decides() {
     });
 }
 
-/// It does not know any more whom it voted for, nor what it had acknowledged.
+/// A voter without its files no longer knows its vote or the entries that it acknowledged.
 #[test]
 fn a_voter_that_lost_its_files_votes_again_as_somebody_else() {
     let mut cluster = Cluster::start(3, 3, Timing::default());
@@ -744,7 +744,7 @@ fn a_voter_that_lost_its_files_votes_again_as_somebody_else() {
     let leader = cluster.leader();
     let (lost, other) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.members[lost].kill();
-    // As the program advises where a file is damaged.
+    // Damage a file, and follow the advice in the resulting error message.
     let directory = &cluster.members[lost].directory;
     std::fs::write(directory.join("snapshots/current.snapshot"), "damaged").unwrap();
     let start = MetadataService::start(Config::new(directory, member(cluster.members[lost].node, 0)));
@@ -788,7 +788,7 @@ fn agents_beyond_the_voters_follow_without_a_vote() {
         .ask(|client| async move { client.status().await })
         .unwrap();
     assert_eq!(status.voters, [NodeId(1), NodeId(2), NodeId(3)]);
-    // The fourth answers nothing itself, and a client that begins there is led on by its other addresses.
+    // The fourth member cannot serve requests, so a client that starts there continues with its other addresses.
     let maps = {
         let _entered = cluster.runtime.enter();
         MetadataClient::new(
@@ -803,13 +803,13 @@ fn agents_beyond_the_voters_follow_without_a_vote() {
     cluster.wait("the map", |_| maps.borrow().nodes.len() == 4);
 }
 
-/// It may have been a node of this one once, and be at its old address.
+/// The other cluster's leader may be a former node of this cluster, at its old address.
 #[test]
 fn another_clusters_leader_is_not_taken_for_ones_own() {
     let mut cluster = Cluster::start(3, 3, Timing::default());
     let other = Cluster::start_as(ANOTHER, 1, 1, Timing::default());
     let leader = cluster.leader();
-    // The one that is asked next when the first does not answer.
+    // The client asks the other cluster's member next when the first address does not reply.
     let known = [&cluster.members[leader], &other.members[0]];
     let client = MetadataClient::new(known.map(|member| member.address.to_string())).with_deadline(PATIENCE);
     let map = || cluster.runtime.block_on(client.map()).unwrap();
@@ -818,8 +818,8 @@ fn another_clusters_leader_is_not_taken_for_ones_own() {
     assert_eq!(map().cluster.unwrap().id, CLUSTER);
 }
 
-/// It lost its disk, and should have joined again. As the first of another cluster it has the number that it had
-/// before.
+/// The first server has lost its disk, and bootstraps a new cluster instead of joining again. As the first node of the new
+/// cluster it has the same member ID as before.
 #[test]
 fn a_first_server_that_begins_another_cluster_takes_no_part_in_its_former_one() {
     let mut cluster = Cluster::start(3, 3, Timing::default());
