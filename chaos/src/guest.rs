@@ -1,4 +1,4 @@
-//! A Linux guest under QEMU's software emulation: `chaos/guest/prepare` makes it, `chaos/guest/run` boots it.
+//! A Linux guest under QEMU's software emulation. `chaos/guest/prepare` builds the guest, and `chaos/guest/run` boots it.
 
 mod shell;
 
@@ -14,18 +14,18 @@ use anyhow::{Context as _, bail, ensure};
 
 pub use shell::Shell;
 
-/// How long a guest may take to say something. Emulated guests on a slow machine need minutes.
+/// The timeout for a guest's next output. Emulated guests on a slow machine need minutes.
 const PATIENCE: Duration = Duration::from_secs(600);
 
-/// The folder of the guest's scripts.
+/// Returns the directory of the guest's scripts.
 fn scripts() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("guest")
 }
 
-/// Installs what the guest needs and makes it, once. Returns its kernel's version.
+/// Installs the guest's dependencies and builds the guest, unless that was done before. Returns the guest's kernel version.
 ///
 /// # Errors
-/// What could not be installed or made.
+/// The installation or the build failed.
 pub fn prepare() -> anyhow::Result<String> {
     let output = Command::new(scripts().join("prepare"))
         .stderr(Stdio::inherit())
@@ -40,32 +40,32 @@ pub fn prepare() -> anyhow::Result<String> {
         .to_owned())
 }
 
-/// Runs a script in a guest to its end, its output on ours.
+/// Runs a script in a guest until the script ends. The guest's output goes to this process's output.
 ///
 /// # Errors
-/// The guest did not boot, or the script failed: says with which status.
+/// The guest did not boot, or the script failed. The error gives the exit status.
 pub fn run(script: &str, variables: &[(&str, &str)]) -> anyhow::Result<()> {
     let status = command(script, variables).status().context("run a guest")?;
     ensure!(status.success(), "guest script {script}: {status}");
     Ok(())
 }
 
-/// A guest whose drives are volumes, or that has none.
+/// The QEMU configuration of a guest whose drives are volumes. The default is a guest without drives.
 #[derive(Default)]
 pub struct Drives<'a> {
-    /// As `weft vm qemu` prints them.
+    /// The QEMU options for the drives, as `weft vm qemu` prints them.
     pub options: &'a str,
-    /// Of QEMU, besides.
+    /// Additional QEMU arguments.
     pub more: &'a [&'a str],
-    /// The firmware that boots from the first of the drives, `efi` or `bios`; otherwise a kernel is given to QEMU.
+    /// The firmware, `efi` or `bios`, that boots from the first drive. With `None`, QEMU boots a kernel directly.
     pub firmware: Option<&'a str>,
 }
 
-/// Runs a script in a guest whose drives are volumes; a guest that boots from one of them has its own. Its output goes
-/// to ours, and `heard` is told each line.
+/// Runs a script in a guest whose drives are volumes. A guest that boots from a volume ignores `script`. Each line of the
+/// guest's output is printed, and passed to `heard`.
 ///
 /// # Errors
-/// The guest did not boot, the script failed, or `heard` did.
+/// The guest did not boot, the script failed, or `heard` returned an error.
 pub fn run_with_drives(
     script: &str,
     variables: &[(&str, &str)],
@@ -93,7 +93,7 @@ pub fn run_with_drives(
 /// Sends one command to a QEMU whose monitor (QMP) listens at `path`, and returns its result.
 ///
 /// # Errors
-/// Nobody listens, or it is refused.
+/// The monitor cannot be reached, or refuses the command.
 pub fn monitor(path: &Path, command: &serde_json::Value) -> anyhow::Result<serde_json::Value> {
     let mut stream = UnixStream::connect(path).with_context(|| path.display().to_string())?;
     stream.set_read_timeout(Some(PATIENCE))?;
@@ -104,7 +104,7 @@ pub fn monitor(path: &Path, command: &serde_json::Value) -> anyhow::Result<serde
             let line = lines.next().context("the monitor hung up")??;
             let answer: serde_json::Value = serde_json::from_str(&line)?;
             ensure!(answer.get("error").is_none(), "{command}: {line}");
-            // Greetings and events come in between.
+            // Skip the greeting and events, which arrive between the results.
             if let Some(result) = answer.get("return") {
                 return Ok(result.clone());
             }
@@ -114,14 +114,14 @@ pub fn monitor(path: &Path, command: &serde_json::Value) -> anyhow::Result<serde
     execute(command)
 }
 
-/// The disk with a system that boots from it.
+/// Returns the path of the bootable disk image.
 #[must_use]
 pub fn boot_image() -> PathBuf {
     let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("../build/guest");
     top.join("boot.img")
 }
 
-/// A program that ends with the thread that starts it, however that ends.
+/// Returns a command whose process is killed when the thread that started it ends, for whatever reason.
 #[must_use]
 pub fn bound(program: &Path) -> Command {
     let mut command = Command::new("setpriv");
@@ -141,9 +141,9 @@ fn command(script: &str, variables: &[(&str, &str)]) -> Command {
 pub struct Nvmet {
     guest: Child,
     stop_port: u16,
-    /// Where this machine reaches its NVMe/TCP listener.
+    /// The port on this machine that leads to the guest's NVMe/TCP listener.
     pub port: u16,
-    /// Its subsystem.
+    /// The NQN of the guest's subsystem.
     pub subnqn: &'static str,
 }
 
@@ -180,7 +180,7 @@ impl Nvmet {
         std::thread::spawn(move || {
             for line in BufReader::new(output).lines().map_while(Result::ok) {
                 println!("  nvmet {line}");
-                // Nobody listens any more once it is ready.
+                // The receiver is dropped once nvmet is ready.
                 let _ = lines.send(line);
             }
         });
@@ -199,19 +199,19 @@ impl Nvmet {
         }
     }
 
-    /// Has nvmet forget its reservations, as it does when its machine restarts.
+    /// Makes nvmet lose its reservations, as it does when its machine restarts.
     ///
     /// # Errors
-    /// The guest cannot be told.
+    /// The guest's control port cannot be reached.
     pub fn forget(&self) -> anyhow::Result<()> {
         let mut guest = TcpStream::connect((Ipv4Addr::LOCALHOST, self.stop_port))?;
         guest.write_all(b"forget").context("tell the guest to forget")
     }
 
-    /// Tells the guest to end.
+    /// Tells the guest to shut down, and waits for it.
     ///
     /// # Errors
-    /// It ended badly.
+    /// The guest cannot be reached, or exited with an error.
     pub fn stop(mut self) -> anyhow::Result<()> {
         drop(TcpStream::connect((Ipv4Addr::LOCALHOST, self.stop_port)).context("tell the guest to end")?);
         let status = self.guest.wait().context("wait for the guest")?;
@@ -222,14 +222,14 @@ impl Nvmet {
 
 impl Drop for Nvmet {
     fn drop(&mut self) {
-        // Only after a failure: `stop` has waited for it otherwise.
+        // The guest still runs only after a failure. Otherwise `stop` has waited for it.
         let _ = self.guest.kill();
         let _ = self.guest.wait();
     }
 }
 
-/// Lets guests, which reach this machine at 127.0.0.1 alone, reach `address`. Returns the port. It goes on until the
-/// process ends, and when one side ends a connection, the other one hears of it after all that was sent.
+/// Relays a port on 127.0.0.1, the only address of this machine that guests reach, to `address`. Returns the port. The relay
+/// runs until the process ends. When one side closes a connection, the other side first receives everything that was sent.
 ///
 /// # Errors
 /// No port is free.
@@ -238,7 +238,7 @@ pub fn relay(address: SocketAddr) -> anyhow::Result<u16> {
     let port = listener.local_addr()?.port();
     std::thread::spawn(move || {
         for near in listener.incoming().flatten() {
-            // Where nobody listens, the guest's connection ends.
+            // If nothing listens at `address`, the guest's connection is closed.
             let _ = TcpStream::connect(address).and_then(|far| {
                 pump(near.try_clone()?, far.try_clone()?);
                 pump(far, near);
@@ -251,14 +251,14 @@ pub fn relay(address: SocketAddr) -> anyhow::Result<u16> {
 
 fn pump(mut from: TcpStream, mut to: TcpStream) {
     std::thread::spawn(move || {
-        // However it ends, it is over for both.
+        // However the copy ends, the connection is shut down in both directions.
         let _ = to.set_nodelay(true);
         let _ = std::io::copy(&mut from, &mut to);
         let _ = to.shutdown(Shutdown::Both);
     });
 }
 
-/// Two that differ.
+/// Returns two distinct free ports.
 fn free_ports() -> anyhow::Result<[u16; 2]> {
     let listen = || TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("find a free port");
     let listeners = [listen()?, listen()?];

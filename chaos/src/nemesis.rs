@@ -1,12 +1,12 @@
-//! The nemesis: hurts a cluster of real agents on a seeded schedule, never more of it at once than the volumes'
-//! redundancy covers, and heals everything at the end.
+//! The nemesis injects faults into a cluster of real agents on a seeded schedule, and heals everything at the end. It never
+//! hurts more nodes at once than the volumes' redundancy covers.
 //!
 //! A node is *hurt* from the moment it is killed or stopped until the cluster shows it up, its drive online and its
 //! incarnation registered everywhere again. A node whose drive has rotted or vanished is *scarred*: it stays hurt for
 //! the rest of the run, however soon its data is rebuilt. At most `m` nodes are hurt at once.
 //!
-//! The seed decides which fault comes next, on whom, for how long and after which pause; when a node has healed is for
-//! the cluster to say, so two runs of one seed differ in time.
+//! The seed decides the next fault, its victim, its duration and the pause before it. The time that a node takes to heal
+//! depends on the cluster, so two runs of one seed differ in their timing.
 
 mod backup;
 mod observer;
@@ -33,87 +33,87 @@ use crate::isolation::{Networks, SmallFileSystem, Throttle};
 /// How long a cluster without faults may take to serve everything again. Generous: a slow machine is not a failure.
 const HEAL_LIMIT: Duration = Duration::from_secs(180);
 
-/// Victims that are drawn in search of one with a backup.
+/// How many victims are drawn in search of a node with a backup.
 const RESTORE_DRAWS: u32 = 16;
 
 /// The name of the fault that restores a drive from its image.
 const ROLL_BACK: &str = "roll back";
 
-/// What lasting harm a run does to one drive.
+/// The permanent damage that a run does to one drive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Scar {
-    /// Bits flip in what the drive holds.
+    /// Bits flip in the drive's data.
     Rot,
-    /// Its file is removed while the agent has it open.
+    /// The drive's file is removed while the agent has it open.
     Removed,
-    /// It is restored from an image that was taken at the start of the run.
+    /// The drive is restored from an image that was taken at the start of the run.
     Restored,
 }
 
-/// Where a node stands.
+/// The fault that a node is under, if any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Health {
     Sound,
-    /// Killed; started again then.
+    /// The agent was killed, and is started again at this time.
     Killed(Instant),
-    /// Stopped; resumed then.
+    /// The agent was stopped, and is resumed at this time.
     Stopped(Instant),
-    /// Cut off from others, or its I/O held up, or its drive's file system full; healed then.
+    /// The node is cut off, its I/O is throttled, or its drive's file system is full, until this time.
     Troubled(Trouble, Instant),
-    /// Started, resumed or healed at that time, and not in full service yet.
+    /// The node was started, resumed or healed at this time, and is not in full service yet.
     Healing(Instant),
 }
 
-/// What is done to a node that goes on running.
+/// A fault of a node whose agent keeps running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Trouble {
-    /// It reaches some or all others no more, or they it, or neither.
+    /// The node is cut off from some or all other nodes, in one direction or both.
     Cut,
-    /// Its drive does a few operations a second.
+    /// The node's drive is throttled to few operations a second.
     Slow,
-    /// Its drive has no room for what was never written.
+    /// The file system under the node's drive is full, so blocks that were never written cannot be allocated.
     Full,
 }
 
-/// See the module.
+/// The fault injector of a cluster of real agents.
 pub struct Nemesis {
     agents: Agents,
     volumes: Vec<Volume>,
     random: SmallRng,
     began: Instant,
     health: Vec<Health>,
-    /// The node whose drive gets a scar, which one, and when.
+    /// The node whose drive gets a scar, the kind of scar, and its earliest time.
     scar: Option<(usize, Scar, Instant)>,
     scarred: bool,
     hurt_max: usize,
     tools: Tools,
-    /// Cuts in force, by the node that they are done to.
+    /// The network cuts in force, each as (victim, from, to).
     cuts: Vec<(usize, usize, usize)>,
     /// An older copy of each node's data directory, once the node has been killed.
     backups: BTreeMap<usize, Backup>,
     observer: Observer,
     moves: Vec<JoinHandle<bool>>,
-    /// Faults so far, by kind.
+    /// The number of faults so far, by kind.
     pub faults: BTreeMap<&'static str, u64>,
-    /// Moves that were seen to their end.
+    /// The number of volume moves that completed.
     pub moved: usize,
-    /// What must not happen and did.
+    /// The failures that were seen, such as an agent that exited by itself.
     pub failures: Vec<String>,
 }
 
-/// What a nemesis that is root can hurt nodes with besides signals.
+/// The means of injecting faults, besides signals, that are available when the nemesis runs as root.
 #[derive(Debug, Default)]
 pub struct Tools {
-    /// Of all nodes.
+    /// The networks of all nodes, for partitions.
     pub networks: Option<Networks>,
-    /// Of whichever node is held up.
+    /// The I/O throttle, which slows one node at a time.
     pub throttle: Option<Throttle>,
-    /// Under the drive of this node.
+    /// A node, and the small file system under its drive, which can be filled.
     pub small: Option<(usize, SmallFileSystem)>,
 }
 
 impl Nemesis {
-    /// A nemesis of `agents`, for a run that ends at `until`.
+    /// Returns a nemesis for `agents`, for a run that ends at `until`.
     pub fn new(
         agents: Agents,
         volumes: &[Volume],
@@ -124,7 +124,7 @@ impl Nemesis {
     ) -> Self {
         let mut random = SmallRng::seed_from_u64(seed);
         let nodes = agents.list.len();
-        // From a third of the run on: before, as many nodes are killed and stopped at once as redundancy covers.
+        // A scar comes after the first third of the run. Until then, kills and stops can use the whole redundancy.
         let from = Instant::now() + (until - Instant::now()) / 3;
         let scar = match random.random_range(0..5) {
             0 => None,
@@ -153,7 +153,7 @@ impl Nemesis {
         }
     }
 
-    /// Hurts the cluster until `until`; calls `tick` now and then, and ends early when that says so.
+    /// Injects faults until `until`. Calls `tick` regularly, and ends early if `tick` returns `false`.
     ///
     /// # Errors
     /// A process cannot be started or signalled.
@@ -174,10 +174,10 @@ impl Nemesis {
         Ok(())
     }
 
-    /// Ends all faults and waits until the cluster is whole, but for scars.
+    /// Ends all faults, and waits until the cluster is back in full service, apart from scars.
     ///
     /// # Errors
-    /// It does not become whole.
+    /// The cluster does not return to full service in time.
     pub fn heal(&mut self) -> anyhow::Result<()> {
         self.say("the end: everything is healed");
         for health in &mut self.health {
@@ -296,7 +296,7 @@ impl Nemesis {
         Ok(())
     }
 
-    /// Cuts a node off: from all others or some, what it sends or what it hears or both.
+    /// Cuts a node off from all or some other nodes: its outgoing traffic, its incoming traffic, or both.
     fn cut(&mut self) -> anyhow::Result<()> {
         if self.tools.networks.is_none() {
             return Ok(());
@@ -336,7 +336,7 @@ impl Nemesis {
         networks.map_or(Ok(()), |networks| networks.cut(from, to))
     }
 
-    /// Holds the I/O of a node up.
+    /// Throttles the I/O of a node.
     fn slow(&mut self) -> anyhow::Result<()> {
         let free = !self
             .health
@@ -365,7 +365,7 @@ impl Nemesis {
         Ok(())
     }
 
-    /// Fills the file system under the one drive that has its own.
+    /// Fills the small file system, which holds the drive of one node.
     fn fill(&mut self) -> anyhow::Result<()> {
         let Some((node, _)) = self.tools.small else {
             return Ok(());
@@ -383,7 +383,7 @@ impl Nemesis {
         Ok(())
     }
 
-    /// Ends what troubles a node.
+    /// Ends a node's partition, throttling or full file system.
     fn relieve(&mut self, node: usize, trouble: Trouble) -> anyhow::Result<()> {
         match trouble {
             Trouble::Cut => {
@@ -391,7 +391,7 @@ impl Nemesis {
                 let (ended, left): (Vec<_>, Vec<_>) = cuts.partition(|(whose, ..)| *whose == node);
                 self.cuts = left;
                 for (_, from, to) in ended {
-                    // Another node's cut may be of the same way.
+                    // Another victim's cut may cover the same pair of nodes and direction.
                     let still = self.cuts.iter().any(|cut| (cut.1, cut.2) == (from, to));
                     if let (Some(networks), false) = (&self.tools.networks, still) {
                         networks.mend(from, to)?;
@@ -425,14 +425,14 @@ impl Nemesis {
         let (volume, to) = (volume.name.clone(), self.name(to).to_owned());
         self.fault("move", &format!("{volume} to {to}"));
         let mut command = self.agents.command(&["volume", "move", &volume, "--to", &to]);
-        // Whether it gets there is not promised: its target may be the next victim.
+        // The move may fail, since its target may be the next victim.
         command.stdout(Stdio::null()).stderr(Stdio::null());
         let wait = move || command.status().is_ok_and(|status| status.success());
         self.moves.push(std::thread::spawn(wait));
     }
 
-    /// A node that may be hurt now: an owner in half of the cases. With `keeps_process` its agent does not have to start
-    /// again.
+    /// Chooses a node that may be hurt now, and prefers an owner half of the time. `keeps_process` says that the fault does
+    /// not restart the node's agent.
     fn victim(&mut self, keeps_process: bool) -> Option<usize> {
         let removed = |scar: &Option<(usize, Scar, Instant)>, node| matches!(scar, Some((scarred, Scar::Removed, _)) if *scarred == node);
         let may = |node: usize| {
@@ -469,7 +469,7 @@ impl Nemesis {
             }
             Scar::Removed => {
                 self.fault("remove", &format!("the drive file of {}", self.name(node)));
-                // The drive itself, where its name is a link to another file system.
+                // The path may be a symbolic link to another file system, so remove the link's target.
                 let drive = fs::canonicalize(&drive).with_context(|| format!("find {}", drive.display()))?;
                 fs::remove_file(&drive).with_context(|| format!("remove {}", drive.display()))?;
             }
@@ -477,7 +477,7 @@ impl Nemesis {
         Ok(())
     }
 
-    /// Starts and resumes what is due, and notes who has healed.
+    /// Ends the faults whose time is up, and notes which nodes have healed.
     fn heal_due(&mut self) -> anyhow::Result<()> {
         let now = Instant::now();
         for node in 0..self.health.len() {
@@ -507,7 +507,7 @@ impl Nemesis {
         Ok(())
     }
 
-    /// An agent that ends by itself is a failure; it is started again so that the run can go on.
+    /// Records a failure if an agent has exited by itself, and has that agent restarted so that the run can go on.
     fn expect_all_alive(&mut self) -> anyhow::Result<()> {
         let Some(sentence) = self.agents.first_dead() else {
             return Ok(());
@@ -521,7 +521,7 @@ impl Nemesis {
         Ok(())
     }
 
-    /// What agents have said of tasks that panicked. The process may go on without them.
+    /// Returns the panics of tasks in the agents' logs. A process may keep running after such a panic.
     ///
     /// # Errors
     /// A log cannot be read.
@@ -544,15 +544,15 @@ impl Nemesis {
             .is_some_and(|view| view.owns(self.name(node)))
     }
 
-    /// Whether a view that was asked for after `since` shows the node in full service.
+    /// Whether a view of the cluster that was requested after `since` shows the node in full service.
     fn sound_since(&self, node: usize, since: Instant) -> bool {
-        // A second on top: the leader may not have noticed yet that the node was away.
+        // Allow one more second, since the leader may not have noticed yet that the node was offline.
         let settled = since + Duration::from_secs(1);
         let view = self.observer.view();
         view.is_some_and(|view| view.asked > settled && self.unsound(node, &view).is_none())
     }
 
-    /// What a node lacks. A drive whose file was removed is not missed.
+    /// Returns what keeps a node from full service, if anything. A drive whose file was removed is ignored.
     fn unsound(&self, node: usize, view: &View) -> Option<String> {
         let scar = self
             .scar
@@ -560,7 +560,7 @@ impl Nemesis {
         view.unsound(self.name(node), scar.map(|(node, ..)| self.name(node)))
     }
 
-    /// What keeps the cluster from being whole.
+    /// Returns what keeps the cluster from full service.
     fn missing(&self) -> Vec<String> {
         let Some(view) = self.observer.view() else {
             return vec!["the cluster does not say how it is".to_owned()];
@@ -591,7 +591,7 @@ impl Nemesis {
         eprintln!("{:9.3} s  {sentence}", self.began.elapsed().as_secs_f64());
     }
 
-    /// Milliseconds whose logarithm is evenly spread: short ones as often as long ones.
+    /// Draws a duration between `least` and `most` ms, log-uniformly, so that short durations are as common as long ones.
     fn draw_ms(&mut self, least: u64, most: u64) -> Duration {
         let exponent = self.random.random_range((least as f64).ln()..(most as f64).ln());
         Duration::from_millis(exponent.exp() as u64)

@@ -1,7 +1,7 @@
-//! One life of an agent: starts its incarnation, brings its server's drive into service, follows the map. What the
-//! incarnation does then is the real thing, `weft-incarnation`.
+//! One run of a simulated agent: it starts an incarnation, puts its server's drives into service, and follows the map.
+//! Everything that the incarnation does then is product code, `weft-incarnation`.
 //!
-//! A counterpart of `node/agent/src/data.rs` and `control/incarnation.rs`.
+//! This module is the counterpart of `node/agent/src/data.rs` and `control/incarnation.rs`.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,40 +40,40 @@ use super::resources::AgentResources;
 use super::route::Routes;
 use super::steps::Step;
 
-/// Between looks at the health of the server's own drive.
+/// The interval at which an agent polls the health of a local drive.
 const HEALTH_LOOK: Duration = Duration::from_millis(100);
 
-/// Small, so that blocks are evicted too.
+/// The cache is small, so that runs also evict blocks.
 const BASE_CACHE_BYTES: usize = 64 << 10;
 
-/// An agent from its start to its end.
+/// One agent process, from its start to its end.
 pub(super) struct Agent {
     pub(super) cluster: Rc<Cluster>,
     pub(super) node: NodeId,
     pub(super) process: Process,
     pub(super) client: Rc<Client>,
-    /// Its data threads, once its incarnation has begun.
+    /// The agent's data threads, once its incarnation has started.
     shards: OnceCell<Vec<Shard>>,
     pub(super) map: Rc<Published<Arc<ClusterMap>>>,
     host: HostId,
     key: ReservationKey,
     pub(super) incarnation: Cell<Option<IncarnationId>>,
-    /// The server's drives that others may reach.
+    /// The local drives that are in service, and that other agents may use.
     served: RefCell<Vec<Rc<LocalDrive>>>,
-    /// Those that serve hosts.
+    /// The engines that serve hosts.
     pub(super) engines: RefCell<BTreeMap<VolumeId, Serving>>,
     /// Changes with the map, the engines and their leases, and wakes the commands that wait for a route.
     pub(super) routes_changed: Rc<Published<()>>,
     /// The routes of each host that sends every command once, through one node.
     pub(super) single_path_routes: RefCell<BTreeMap<NodeId, Rc<Routes>>>,
-    /// Of lasting connections.
+    /// This process's ends of long-lived connections.
     pub(super) ends: Ends,
-    /// Takeovers that scan and replay now.
+    /// The number of takeovers that are scanning and replaying now.
     pub(super) recovering: Cell<u32>,
     pub(super) base_cache: Arc<BaseCache>,
 }
 
-/// What one data thread has.
+/// The state of one data thread.
 struct Shard {
     thread: Rc<Thread>,
     fabric: Rc<Fabric>,
@@ -89,7 +89,7 @@ pub(super) struct Serving {
     pub(super) lease_lost: Rc<LeaseLost>,
 }
 
-/// A takeover that scans and replays, until dropped.
+/// A guard that counts a takeover in `Agent::recovering` until it is dropped.
 pub(super) struct Recovering(Rc<Agent>);
 
 impl Recovering {
@@ -106,7 +106,7 @@ impl Drop for Recovering {
 }
 
 impl Agent {
-    /// Starts the process. It lives until it is killed or gives up.
+    /// Starts the agent's process, which runs until it is killed or ends itself.
     pub(super) fn start(cluster: &Rc<Cluster>, node: NodeId) -> Rc<Self> {
         let process = Process::start(&cluster.world(), node);
         let mut host = [0; 16];
@@ -141,13 +141,13 @@ impl Agent {
         served.iter().find(|local| local.id == drive).cloned()
     }
 
-    /// Whether it has started, and others may reach all its drives.
+    /// Whether the agent has started, and has put all its local drives into service.
     pub(super) fn is_in_service(&self) -> bool {
         self.shards.get().is_some()
             && self.served.borrow().len() == self.cluster.local_drives(self.node).len()
     }
 
-    /// Ends this process, which comes back as a new one.
+    /// Ends this process. The agent restarts as a new process shortly afterwards.
     pub(super) fn give_up(&self, why: &str) {
         let node = self.node;
         self.cluster
@@ -156,7 +156,7 @@ impl Agent {
         self.cluster.end_agent(node, self.process.id, Some((50, 300)));
     }
 
-    /// What its engines say of themselves, once it may own any.
+    /// Returns the diagnostic state of the agent's engines, or `None` before its data threads have started.
     pub(super) fn inspect_volumes(&self) -> Option<serde_json::Value> {
         Some(
             self.shards
@@ -167,14 +167,14 @@ impl Agent {
         )
     }
 
-    /// What it would report to the leader now, once it may own volumes.
-    /// Returns the blocks of a volume that one of its threads serves.
+    /// Returns the blocks of a volume that one of the agent's threads serves.
     pub(super) fn blocks(&self, volume: VolumeId) -> Option<Rc<dyn weft_volume::dedup::Blocks>> {
         self.shards()
             .iter()
             .find_map(|shard| shard.ownership.blocks(volume))
     }
 
+    /// Returns the agent's current report for the leader, or `None` before its data threads have started.
     pub(super) fn report(&self) -> Option<AgentReport> {
         let reports = self.shards().iter().map(|shard| shard.ownership.report());
         reports.reduce(|mut all, report| {
@@ -228,7 +228,7 @@ impl Agent {
         self.follow(&fabric, receiver).await;
     }
 
-    /// What an incarnation is: its way to drives, and the volumes it will own.
+    /// Starts the incarnation's data threads, each with its fabric and its ownership of volumes. Returns the first fabric.
     fn begin_incarnation(self: &Rc<Self>, incarnation: IncarnationId) -> Rc<Fabric> {
         let identity = IncarnationIdentity {
             incarnation,
@@ -300,7 +300,7 @@ impl Agent {
         }
     }
 
-    /// Adds a drive to all threads. `reach` gives each its own way there.
+    /// Adds a drive to all data threads. `reach` returns each thread's own transport to the drive.
     fn add_drive(&self, drive: DriveId, reach: impl Fn(usize) -> Rc<dyn Reach>) {
         let confirmation = self.shards()[0].fabric.add(drive, reach(0));
         for Shard { thread, fabric, .. } in &self.shards()[1..] {
@@ -313,7 +313,7 @@ impl Agent {
             match self.client.heartbeat(incarnation).await {
                 Some(false) => return self.give_up("declared dead"),
                 Some(true) => self.process.sleep(HEARTBEAT).await,
-                // Another member is asked at once.
+                // The session tries another member almost at once.
                 None => self.process.sleep(Duration::from_millis(20)).await,
             }
         }
@@ -330,7 +330,8 @@ impl Agent {
         }
     }
 
-    /// Only probes show that such a node is unreachable. The others are judged by their drives alone, as with QUIC.
+    /// Reports the unreachable nodes that have no drives, which only probes can reveal. Nodes with drives are judged by
+    /// their drives alone, as with QUIC.
     fn probe_nodes_without_drives(&self) -> BTreeMap<NodeId, fitness::Link> {
         let cluster = &self.cluster;
         let mut nodes = cluster.nodes();
@@ -348,7 +349,7 @@ impl Agent {
         loop {
             let known = self.map.borrow().version;
             match self.client.map_after(known).await {
-                // An answer may be older than what another one has brought meanwhile.
+                // A reply may be older than the map that the agent already has.
                 Some(map) if map.version > known => {
                     self.map.replace_map(map);
                     self.routes_changed.replace(());
@@ -371,7 +372,7 @@ impl Agent {
         let map = self.map.borrow().clone();
         let restored = local_drive::restore_registrations(&local.namespace, &cluster, &map, local.id).await;
         restored.expect("the table has room for every incarnation");
-        // Its table has no file here: what survives its agent is carried over by `LocalDrive::restarted`.
+        // The simulated reservation table has no file. `LocalDrive::restarted` carries it over to the next agent.
         let enforced = local_drive::enforce(&local.namespace, &cluster, PersistChange::Keep).await;
         enforced.expect("nobody else reserves a drive of the cluster");
         self.keep_write_mark(&local).await;
@@ -393,7 +394,7 @@ impl Agent {
         self.process.spawn(Rc::clone(self).watch_health(local));
     }
 
-    /// Says in Raft whether the drive is there.
+    /// Keeps the drive's state in Raft up to date: online while the drive is present, and failed otherwise.
     async fn watch_health(self: Rc<Self>, local: Rc<LocalDrive>) {
         loop {
             let state = if is_present(&local.medium) {
@@ -410,7 +411,7 @@ impl Agent {
         }
     }
 
-    /// Fences dead incarnations on the server's drive, in the cluster's own name, and has that recorded.
+    /// Fences dead incarnations on a local drive through the cluster's own registration, and has Raft commit the fences.
     async fn fence_local(&self, local: &LocalDrive, map: &ClusterMap) {
         let Some(cluster) = &map.cluster else { return };
         let mut commands = Vec::new();

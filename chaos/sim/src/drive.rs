@@ -1,8 +1,9 @@
-//! A server's drive under the target's real reservations, and the same drive as another server reaches it.
+//! A simulated drive behind the product's reservation code: `LocalDrive` in its own server, and `RemoteDrive` from other
+//! servers.
 //!
-//! Another server sends its commands on an association, as `target/src/connect.rs` and the initiator have it. A command
-//! without a completion makes the host give the association up. The target does not notice that, and executes what still
-//! arrives, until the host's next Connect ends the association.
+//! Another server sends its commands on an association, as with `target/src/connect.rs` and the initiator. If a command gets
+//! no completion, the host abandons the association. The target does not notice, and executes the commands that still
+//! arrive, until the host's next Connect ends the association.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -26,7 +27,8 @@ use super::cluster::Cluster;
 use super::network::NoAnswer;
 use super::process::Process;
 
-/// Silence after which the association with a drive is given up: commands on it end with an unknown outcome.
+/// The time without a completion after which a host abandons its association. The commands on it end with an unknown
+/// outcome.
 const KEEP_ALIVE: Duration = Duration::from_millis(1000);
 
 /// A drive in its server, as one agent serves it.
@@ -34,20 +36,20 @@ pub(super) struct LocalDrive {
     pub(super) id: DriveId,
     pub(super) medium: Rc<SimDrive>,
     pub(super) namespace: ReservedNamespace,
-    /// The same on the agent's second data thread, if it has one.
+    /// The namespace on the agent's second data thread, if the agent has one.
     second: OnceCell<ReservedNamespace>,
     sender: Rc<Cell<IncarnationId>>,
-    /// By host and by its sending thread. Lost when the agent restarts.
+    /// The target's state for each host and sending thread. It is lost when the agent restarts.
     hosts: RefCell<BTreeMap<(HostId, usize), Rc<HostState>>>,
 }
 
 /// What a target knows of one host.
 struct HostState {
-    /// The attempt whose Connect arrived last. That need not be the host's latest one.
+    /// The attempt whose Connect arrived last, which need not be the host's latest attempt.
     connecting: Cell<u64>,
     /// The attempt whose association is served.
     association: Cell<Option<u64>>,
-    /// Commands in the device that may change it.
+    /// The number of the host's commands in the device that may change data.
     writes: Rc<Published<usize>>,
 }
 
@@ -95,7 +97,7 @@ impl LocalDrive {
         }
     }
 
-    /// Has a second thread join the namespace, and returns its part.
+    /// Lets a second data thread join the namespace, and returns that thread's handle.
     pub(super) fn add_thread(&self) -> &ReservedNamespace {
         self.second.get_or_init(|| {
             let device = Rc::new(Medium {
@@ -106,7 +108,7 @@ impl LocalDrive {
         })
     }
 
-    /// Returns the namespace as a data thread has it.
+    /// Returns a data thread's handle of the namespace.
     pub(super) fn on_thread(&self, thread: usize) -> &ReservedNamespace {
         self.second
             .get()
@@ -125,13 +127,13 @@ impl LocalDrive {
         }))
     }
 
-    /// The drive as the next agent of its server finds it: nothing in execution, and the reservations that its file
-    /// tells of.
+    /// Returns the drive as the server's next agent finds it: with no command in execution, and with the persisted
+    /// reservations.
     pub(super) fn restarted(&self) -> Self {
         self.with_table(&self.namespace.report())
     }
 
-    /// The drive as the next agent finds it if its reservation file has these contents.
+    /// Returns the drive as the next agent finds it if the reservation file has the contents of `report`.
     pub(super) fn with_table(&self, report: &ReservationStatus) -> Self {
         let restarted = Self::new(Rc::clone(&self.medium));
         for registrant in &report.registrants {
@@ -149,7 +151,7 @@ impl LocalDrive {
         restarted
     }
 
-    /// The drive as `host` may use it; `sender` is the process, for those who watch.
+    /// Returns the device through which `host` uses the drive. `sender` identifies the sending process to the run's checks.
     pub(super) fn device(&self, thread: usize, host: HostId, sender: IncarnationId) -> Device {
         Rc::new(Tagged {
             device: self.on_thread(thread).local(host),
@@ -159,13 +161,15 @@ impl LocalDrive {
     }
 }
 
-/// Below the reservations: who sends is whoever passed them in this instant.
+/// The device below the reservation check. It attributes each command to the process that `Tagged` has just stored in
+/// `sender`.
 struct Medium {
     drive: Rc<SimDrive>,
     sender: Rc<Cell<IncarnationId>>,
 }
 
-/// Above the reservations: says who sends. Check and submission are one step, so nobody comes between.
+/// The device above the reservation check, which stores the sending process for `Medium`. The check and the submission are
+/// one step, so no other sender can come between.
 struct Tagged {
     device: Device,
     sender: IncarnationId,
@@ -224,12 +228,12 @@ pub(super) struct RemoteDrive {
 /// The host's side of its associations with one drive.
 #[derive(Default)]
 struct Path {
-    /// Counts the Connects that were sent.
+    /// The number of Connect commands sent, which also numbers the attempts.
     attempts: Cell<u64>,
     is_connecting: Cell<bool>,
-    /// The attempt whose association the host takes to be alive.
+    /// The attempt whose association the host believes to be alive.
     association: Cell<Option<u64>>,
-    /// Whether the last reservation command completed. It stands in for the Keep Alives.
+    /// Whether the last reservation command completed. This substitutes for Keep Alive commands.
     responds: Cell<bool>,
 }
 
@@ -265,7 +269,7 @@ impl RemoteDrive {
         self.path.responds.set(responds);
     }
 
-    /// The association that the host takes to be alive.
+    /// Returns the association that the host believes to be alive.
     pub(super) fn association(&self) -> Option<u64> {
         self.path.association.get()
     }
@@ -294,8 +298,7 @@ impl RemoteDrive {
         path.is_connecting.set(false);
     }
 
-    /// Has `command` executed at the drive's own agent, if that still serves `association`. If not, the connection is
-    /// reset.
+    /// Executes `command` at the drive's agent, if that agent still serves `association`. Otherwise the connection is reset.
     pub(super) async fn call<T: 'static>(
         &self,
         association: u64,
@@ -389,7 +392,7 @@ impl BlockDevice for RemoteDrive {
     }
 }
 
-/// Whether the drive's server would still use it.
+/// Whether the drive is not dead, so that its server still uses it.
 pub(super) fn is_present(drive: &SimDrive) -> bool {
     drive.health() != Health::Dead
 }

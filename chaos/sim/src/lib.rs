@@ -1,4 +1,4 @@
-//! The deterministic simulator: a whole cluster in one thread, by seed, with the same events each time.
+//! The deterministic simulator: it runs a whole cluster in one thread, and a seed gives the same events every time.
 //!
 //! # What is real
 //!
@@ -8,52 +8,50 @@
 //! - where a host's command goes, how long it may wait and when it is retried (`weft_incarnation::forwarding`);
 //! - the cluster's state machine, its invariants, and the leader's decisions (`weft-state`);
 //! - placement (`weft-placement`);
-//! - the reservations of a drive, with the drain of Preempt and Abort, and what a target makes of the silence of a host
+//! - the reservations of a drive, with the drain of Preempt and Abort, and the target's handling of a silent host
 //!   (`weft-target`: `reservation`, `silence`);
 //! - the checker that judges the hosts' histories ([`weft_volume::testing::checker`]).
 //!
-//! # What stands in
+//! # What is simulated
 //!
-//! - Raft: `raft` keeps its promises without its messages;
-//! - the agent around these: `agent`, `client`, `reach`, `association` and `route` do in the same order and
-//!   with the same times what `node/agent/src` does over tokio, gRPC and NVMe/TCP: an agent's start, its session, the
-//!   way of a host's command;
-//! - drives, wires, clocks and hosts: `drive`, `network`, `connection`, `process`, `host`, `multipath`, on
+//! - Raft: `raft` provides Raft's guarantees without its messages;
+//! - the agent around the product code: `agent`, `client`, `reach`, `association` and `route` model an agent's start, its
+//!   session and the path of a host's command, in the same order and with the same timing as `node/agent/src`;
+//! - drives, the network, clocks and hosts: `drive`, `network`, `connection`, `process`, `host` and `multipath`, built on
 //!   [`weft_volume::testing`].
 //!
-//! What it does not do: third-party drives; NVMe and Raft as bytes; a time of day that jumps, which nobody
-//! reads (see "Clocks" below).
+//! The simulator has no external drives, and no wire formats of NVMe or Raft.
 //!
 //! # What is checked
 //!
-//! `watch` says what is checked all the time; [`run`] checks the rest at the end: that everything is served again
-//! once the faults are over, that every block can be read through several nodes, and that the history is linearizable.
-//! `snapshots`, `clones` and `sharing` have checks of their own.
-//! `recovery` takes all metadata away before that. `losses` then takes drives away for good, and checks that every band becomes whole.
-//! On a small cluster `outages` takes its place, and destroys as much as health says may fail. `filling` first writes
-//! as much as status says is free. `tiers` gives some runs a fast pool.
+//! `watch` lists the checks that run all the time. [`run`] checks the rest once the faults are over: every volume is served
+//! again, every block can be read through several nodes, and the history is linearizable. Other modules add to that:
+//!
+//! - `snapshots`, `clones` and `sharing` have their own checks, and `tiers` gives some runs a fast pool;
+//! - `recovery` destroys all metadata before the final checks;
+//! - `losses` destroys drives after the final checks, and checks that every band regains its redundancy;
+//! - on a small cluster, `outages` replaces `losses`, and destroys as much as the health report says may fail;
+//! - in some of those runs, `filling` first writes as much as the status says is free.
 //!
 //! # Clocks
 //!
-//! Every process of the simulator has one clock of its own, which goes wrong by up to half a percent and stands still
-//! for nobody, a stopped process included. It is the counterpart of `CLOCK_MONOTONIC`, which is what
-//! `std::time::Instant` and tokio's timers read on Linux: leases, time-outs, keep-alives and the leader's decisions
-//! know no other one. The kernel never sets it: not when an operator or an NTP daemon sets the time of day, not at a
-//! leap second.
+//! Every simulated process has its own monotonic clock, which drifts by up to half a percent and keeps running while the
+//! process is stopped. It is the counterpart of `CLOCK_MONOTONIC`, which `std::time::Instant` and tokio's timers read on
+//! Linux. Leases, timeouts, keep-alives and the leader's detection of failures use no other clock. The kernel never sets
+//! that clock, even when an operator or an NTP daemon sets the time of day, or at a leap second.
 //!
-//! The time of day does jump, and there is no such fault here, because no safety rests on it. It dates events, scrub
-//! passes and the end of a maintenance. `clippy.toml` forbids `SystemTime::now` and `elapsed` everywhere else.
+//! The time of day does jump, and no lease depends on it. It dates events, scrub passes and the end of a maintenance, and
+//! `clippy.toml` forbids `SystemTime::now` and `elapsed` by default. `clocks` makes the time of day jump in some runs, and
+//! checks that the trash is not purged early.
 //!
-//! What does break a lease that is counted by `CLOCK_MONOTONIC`, and is not simulated because no promise is made for
-//! it:
+//! The following break a lease that is measured by `CLOCK_MONOTONIC`. Weft makes no promise for them, so they are not
+//! simulated:
 //!
-//! - a machine that is suspended, or a guest that is: the clock does not count that time, so a lease outlasts what
-//!   others waited for;
-//! - a guest that is restored or moved: its monitor may set the clock forward, so a successor waits for too short a
-//!   time;
-//! - an NTP daemon that slews by more than the 1 % which leases allow. ntpd and systemd-timesyncd keep to half a part
-//!   in a thousand; chrony may go to one part in twelve unless `maxslewrate` says less (by their manuals, not tried
-//!   here).
+//! - a suspended machine or guest: the clock does not count the suspension, so a lease outlasts the successor's wait;
+//! - a guest that is restored or migrated: its hypervisor may set the clock forward, so a successor's wait is too short;
+//! - an NTP daemon that slews by more than the 1 % which leases allow. According to their manuals, ntpd and
+//!   systemd-timesyncd stay within half a part in a thousand, while chrony may reach one part in twelve unless `maxslewrate`
+//!   is lower.
 
 mod agent;
 mod association;
@@ -106,31 +104,32 @@ use nemesis::{Nemesis, heal_all};
 
 pub use steps::{Coverage, Fault, Step};
 
-/// What a run has come to.
+/// The result of one run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// Its seed.
+    /// The run's seed.
     pub seed: u64,
-    /// Stands for the order of all polls and the times of all answers.
+    /// A hash of the order of all polls and the times of all completions. Equal digests show that a seed replays
+    /// identically.
     pub digest: u64,
-    /// Simulated time.
+    /// The simulated time that the run took.
     pub simulated: Duration,
-    /// Times that a task ran.
+    /// The number of times that a task was polled.
     pub events: u64,
-    /// Blocks of commands that the checker judged.
+    /// The number of operations that the checker judged, one for each block of a command.
     pub operations: u64,
-    /// Commands that metadata applied.
+    /// The number of commands that the metadata service applied.
     pub commands: u64,
-    /// Faults, and the steps that they met.
+    /// The faults, and the protocol steps during which they struck.
     pub coverage: Coverage,
-    /// Everything that was wrong.
+    /// Every failed check. Empty if the run passed.
     pub failures: Vec<String>,
 }
 
 /// How long everything may take to be served again once the faults are over.
 const HEALED: Duration = Duration::from_secs(90);
 
-/// Whether `seed` stands for one to five servers with several drives each.
+/// Whether the run of `seed` has one to five servers with several drives each.
 #[must_use]
 pub fn is_small_cluster(seed: u64) -> bool {
     plan::Plan::draw(seed).shape.is_small()
@@ -273,13 +272,13 @@ pub fn run(seed: u64, trace: bool) -> Outcome {
 #[cfg(feature = "deliberate-bugs")]
 #[derive(Clone, Debug)]
 pub struct FoundBug {
-    /// Seeds that it took.
+    /// The number of seeds that ran until one failed.
     pub seeds: u64,
-    /// The first thing that was wrong.
+    /// The first failure.
     pub how: String,
 }
 
-/// Plants `bug` and runs seeds until something is wrong, with everything that happens printed if `trace` says so.
+/// Plants `bug`, and runs seeds until one fails because of it. With `trace`, prints everything that happens.
 #[cfg(feature = "deliberate-bugs")]
 #[must_use]
 pub fn hunt(
@@ -309,12 +308,13 @@ pub fn hunt(
     })
 }
 
-/// Lets time pass.
+/// Advances the simulated time by `duration`.
 fn pass(world: &Rc<World>, duration: Duration) {
     world.run_for(duration).expect("nobody asks the world to stop");
 }
 
-/// After the faults, and before anybody asks for anything new: hosts with several paths have an answer to everything.
+/// Checks that operators and multipath hosts get a completion for every command, after the faults and before any new
+/// command.
 fn await_answers(cluster: &Rc<Cluster>, failures: &mut Vec<String>) {
     let world = cluster.world();
     let deadline = world.now().after(HEALED);
@@ -330,7 +330,7 @@ fn await_answers(cluster: &Rc<Cluster>, failures: &mut Vec<String>) {
     }
 }
 
-/// After the faults: every volume takes a write, and every block of it is read through two nodes.
+/// Checks after the faults that every volume takes a write, and that all its blocks can be read through two nodes.
 fn settle(cluster: &Rc<Cluster>, host: &Rc<Host>, failures: &mut Vec<String>) {
     let mut nodes: Vec<NodeId> = (1..=cluster.plan.nodes).map(NodeId).collect();
     nodes.retain(|node| !cluster.is_gone(*node));

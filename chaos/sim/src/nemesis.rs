@@ -1,8 +1,8 @@
-//! Faults by seed, each noted with the protocol steps that it met, and healed again.
+//! Injects the faults that a seed chooses, records the protocol steps during which each struck, and heals them again.
 //!
-//! With a drive that is damaged for good, what else is hurt at the same time stays within m: more would be a loss that
-//! nobody promises to survive. Without one, anything may happen at once; then the volumes freeze, and must go on when
-//! it is over.
+//! In a run with a permanently damaged drive, at most m nodes are hurt at once, including that drive's node. More would be a
+//! loss that Weft does not promise to survive. In other runs any number of faults may coincide. The volumes may then freeze,
+//! and must resume when the faults are over.
 
 mod blind_scan;
 mod deposed;
@@ -30,19 +30,19 @@ use super::process::Process;
 use super::steps::{Fault, Step};
 use super::watch::BLOCKS_PER_MIB;
 
-/// How long a node counts as hurt after its fault is over: it may have been declared dead, and comes back.
+/// How long a node counts as hurt after its fault is over, since it may have been declared dead and need to restart.
 const RECOVERY: Duration = Duration::from_secs(4);
 
 /// How many polls a fault waits for the step that it is aimed at.
 const AIM_POLLS: u64 = 25_000;
-/// The same for a deletion: there are few in a run, and each takes milliseconds.
+/// The same limit for a fault that is aimed at a deletion. A run has few deletions, and each takes only milliseconds.
 const AIM_POLLS_DELETE: u64 = 150_000;
 
-/// Which volumes are moved before they are deleted, and where to: a stream of its own, apart from those of the tasks
-/// that write.
+/// The number of the random stream that chooses which volumes are moved before their deletion, and where to. It is separate
+/// from the streams of the writing tasks.
 const MOVES: u64 = 1000;
 
-/// See the module.
+/// The fault injector of one run.
 pub(super) struct Nemesis {
     cluster: Rc<Cluster>,
     rng: RefCell<Rng>,
@@ -61,7 +61,7 @@ impl Nemesis {
         })
     }
 
-    /// Lays out all faults of the run, and the operator's moves. `host` sends what a steered fault needs sent.
+    /// Schedules all faults of the run, and the operator's moves. `host` sends the commands that a steered fault needs.
     pub(super) fn schedule(self: &Rc<Self>, host: &Rc<Host>) {
         let plan = &self.cluster.plan;
         let world = self.cluster.world();
@@ -81,13 +81,13 @@ impl Nemesis {
             let (operator, client) = (operator.clone(), Rc::clone(&client));
             world.at(world.now().after(at), None, move |world| {
                 if nemesis.rng.borrow_mut().chance(1, 4) {
-                    // Between any two awaits of anybody, not only where time passes.
+                    // Strike between any two awaits of any task, and not only where simulated time passes.
                     let polls = nemesis.between(1, 40);
                     world.after_polls(polls, move |_| nemesis.strike(fault));
                 } else {
                     let step = nemesis.step_for(fault);
                     if step == Step::Move {
-                        // There are few in a run, and each takes milliseconds.
+                        // Start a move to aim at, since a run has few moves and each takes only milliseconds.
                         nemesis.request_move(&operator, &client, Duration::ZERO);
                     }
                     let polls = if step == Step::Delete {
@@ -134,7 +134,7 @@ impl Nemesis {
         }
     }
 
-    /// The operator moves some volume to some node.
+    /// Makes the operator move a random volume to a random node.
     fn request_move(&self, operator: &Process, client: &Rc<Client>, after: Duration) {
         let volume = VolumeId(self.between(1, u64::from(self.cluster.plan.volumes)));
         let to = Some(self.any_node());
@@ -145,8 +145,8 @@ impl Nemesis {
         });
     }
 
-    /// Volumes that come and go: written until they are deleted, and for a moment longer, while others take their
-    /// chunks. Some are on their way to another node then.
+    /// Schedules short-lived volumes. Each is written until just after its deletion, while other volumes take its chunks.
+    /// Some are moving to another node when they are deleted.
     fn schedule_deletions(self: &Rc<Self>, operator: &Process, client: &Rc<Client>) {
         let plan = &self.cluster.plan;
         let length = plan.length.as_millis() as u64;
@@ -165,7 +165,8 @@ impl Nemesis {
                 let Ok(Reply::Volume(volume)) = client.propose(wanted).await else {
                     return;
                 };
-                // Half of them wait for it to be served; the others may meet the owner while it opens it.
+                // Half of the volumes are written only once they are served. The others may meet an owner that is still
+                // opening them.
                 while served_first && cluster.is_working() && !cluster.is_served(volume) {
                     process.sleep(Duration::from_millis(20)).await;
                 }
@@ -189,7 +190,8 @@ impl Nemesis {
         self.cluster.any_node(&mut self.rng.borrow_mut())
     }
 
-    /// A node to hurt: an owner half of the time, and one that redundancy can spare.
+    /// Chooses a node to hurt, and prefers an owner half of the time. Returns `None` if the redundancy cannot spare that
+    /// node.
     fn victim(&self, duration: Duration) -> Option<NodeId> {
         let nodes = self.cluster.nodes();
         let owners: Vec<NodeId> = nodes
@@ -243,9 +245,9 @@ impl Nemesis {
         });
     }
 
-    /// The step that a fault is aimed at. Hosts' commands are under way nearly all the time and are met without aiming,
-    /// so what is rare is aimed at. More deaths than redundancy covers are worst where what is left is believed. Where
-    /// volumes are deleted, every third fault waits for that; where none is, nobody does.
+    /// Chooses the protocol step at which a fault is aimed. Host commands are nearly always in flight and are hit without
+    /// aiming, so faults aim at rare steps. More deaths than the redundancy covers are most dangerous in a takeover, which
+    /// trusts the shards that are left. In a run that deletes volumes, every third fault aims at a deletion.
     fn step_for(&self, fault: Fault) -> Step {
         const RARE: [Step; 8] = [
             Step::Compaction,
@@ -261,7 +263,7 @@ impl Nemesis {
         let any = Step::ALL[rng.index(Step::ALL.len())];
         let rare = RARE[rng.index(RARE.len())];
         if fault == Fault::Many && rng.chance(1, 2) {
-            // A takeover's end is short, and most that lose so many do not get there.
+            // The end of a takeover is short, and most takeovers that lose so many nodes never reach it.
             let is_late = rng.chance(1, 4);
             return if is_late { Step::Finish } else { Step::Recover };
         }
@@ -273,13 +275,13 @@ impl Nemesis {
         }
     }
 
-    /// Waits until `step` is under way, and strikes somewhere in it.
+    /// Waits until `step` is in progress, or for at most `polls_left` polls, and then injects the fault.
     fn aim(self: &Rc<Self>, fault: Fault, step: Step, polls_left: u64) {
         let met = self.cluster.steps.is_under_way(step);
         let pause = self.between(1, if met { 6 } else { 3 });
         let nemesis = Rc::clone(self);
         self.cluster.world().after_polls(pause, move |_| {
-            // What was under way may have ended meanwhile: the faults that just miss are worth as much.
+            // The step may have ended meanwhile. A fault that just misses its step is as valuable.
             if met || polls_left <= pause {
                 nemesis.strike(fault);
             } else {
@@ -288,7 +290,7 @@ impl Nemesis {
         });
     }
 
-    /// One fault, now.
+    /// Injects one fault now.
     fn strike(self: &Rc<Self>, fault: Fault) {
         if !self.cluster.is_working() {
             return;
@@ -350,7 +352,7 @@ impl Nemesis {
         self.rng.borrow_mut().shuffle(&mut nodes);
         let least = u64::from(self.cluster.plan.geometry.m) + 1;
         if self.rng.borrow_mut().chance(1, 2) {
-            // Whoever recovers a volume is left to see what is missing, if enough others can die.
+            // Spare the nodes that are recovering a volume, so that they see the loss, if enough other nodes can die.
             let idle = |node: &NodeId| {
                 let agent = self.cluster.agent(*node);
                 agent.is_none_or(|agent| agent.recovering.get() == 0)
@@ -388,8 +390,9 @@ impl Nemesis {
         Some(node)
     }
 
-    /// The whole server stands still, not one process of it: nothing that is sent to it from `after` on arrives, and a
-    /// reset is not repeated. So what lies in its sockets is read when it goes on, whoever has given it up meanwhile.
+    /// Stops the whole server, including its kernel. From `after` on, nothing that is sent to the server arrives, and a TCP
+    /// reset is not repeated. So the server later reads what is left in its sockets, even if the sender has abandoned the
+    /// connection.
     fn stop_kernel(&self, node: NodeId, after: Duration, duration: Duration) {
         let plan = &self.cluster.plan;
         let hosts =
@@ -475,7 +478,7 @@ impl Nemesis {
         Some(NodeId(0))
     }
 
-    /// Cuts one node, or several, off from some or all others.
+    /// Cuts one node off from some or all other nodes. With `one_way`, only one direction is cut.
     fn partition(self: &Rc<Self>, one_way: bool) -> Option<NodeId> {
         let duration = if self.rng.borrow_mut().chance(1, 3) {
             self.some_time(50, 1_500)
@@ -487,7 +490,7 @@ impl Nemesis {
         self.rng.borrow_mut().shuffle(&mut nodes);
         nodes.retain(|node| *node != first);
         let others: Vec<NodeId> = match self.between(0, 3) {
-            // All of them; the leader alone; or any.
+            // The node loses all other nodes, only the leader, or a random subset.
             0 | 1 => nodes,
             2 => vec![self.cluster.raft.leader_node().unwrap_or(NodeId(1))],
             _ => nodes.split_off(self.between(0, nodes.len() as u64 - 1) as usize),
@@ -513,8 +516,8 @@ impl Nemesis {
         Some(first)
     }
 
-    /// One that owns a volume goes on with it: hosts and drives reach it, nobody tells it that it has been succeeded.
-    /// What stops it is the drives alone.
+    /// Cuts a node off from the metadata service only. An owner then keeps serving: hosts and drives still reach it, and it
+    /// does not learn of its successor. Only the fence on the drives stops it.
     fn no_metadata(self: &Rc<Self>) -> Option<NodeId> {
         let duration = self.some_time(300, 6_000);
         let node = self.victim(duration)?;
@@ -533,7 +536,7 @@ impl Nemesis {
     }
 }
 
-/// Ends every fault that has an end.
+/// Ends every fault that is not permanent.
 pub(super) fn heal_all(cluster: &Rc<Cluster>) {
     cluster.network.mend_all();
     for node in cluster.nodes() {

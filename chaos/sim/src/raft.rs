@@ -1,12 +1,11 @@
-//! A stand-in for Raft around the real state machine: what a group of voters promises, without its messages.
+//! A model of Raft around the real state machine. It provides Raft's guarantees without Raft's messages.
 //!
-//! Real: [`ClusterState`] with its commands, placement's proposals, and [`LeaderCore`], which decides who is dead and
-//! who owns what. The stand-in keeps Raft's promises: one log, each entry applied once and in order; nothing is
-//! committed or read without a leader that lives, runs and reaches a majority both ways; a leader that stops being one
-//! has entries of unknown outcome, which its successor may have or not; who asked never hears of those.
+//! The product code here is [`ClusterState`] with its commands, placement's proposals, and [`LeaderCore`], which declares
+//! deaths and assigns owners. The model has one log, whose entries are applied once and in order. Nothing is committed or
+//! read without a leader that is alive, is not paused, and reaches a majority in both directions. A deposed leader leaves
+//! entries of unknown outcome: its successor may or may not have them, and their proposers never learn the result.
 //!
-//! What it does not do: votes, logs and snapshots as messages and files (`weft-metadata` has tests with the real
-//! openraft).
+//! The model has no votes, logs or snapshots as messages and files. `weft-metadata` tests those with the real openraft.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +33,7 @@ use super::agent::Agent;
 use super::cluster::Cluster;
 use super::steps::{Step, Under};
 
-/// What a member is asked.
+/// A request to a Raft member.
 #[derive(Clone, Debug)]
 pub(super) enum Request {
     Propose(Box<Command>),
@@ -42,7 +41,7 @@ pub(super) enum Request {
     GrantReplacement(ReplacementRequest),
     EpochGrant(VolumeId),
     Bands(VolumeId),
-    /// The map, as soon as it is newer than this, or after a while.
+    /// Asks for the map as soon as it is newer than this version, or after `LONG_POLL`.
     Map(MapVersion),
     Heartbeat(IncarnationId),
     Report(Box<AgentReport>),
@@ -50,7 +49,7 @@ pub(super) enum Request {
     Quarantined(IncarnationId),
 }
 
-/// What it answers.
+/// A member's response to a request.
 pub(super) enum Response {
     Reply(Reply),
     EpochGrant(Option<EpochGrant>),
@@ -60,7 +59,7 @@ pub(super) enum Response {
     Heard(bool),
     Load(ClusterLoad),
     Quarantined(Vec<QuarantinedChunk>),
-    /// Ask this one, if any.
+    /// The member does not lead. Names the leader to ask, if one is known.
     NotLeader(Option<NodeId>),
     /// The outcome is unknown.
     Unknown,
@@ -70,13 +69,13 @@ struct Leader {
     agent: Rc<Agent>,
     term: u64,
     core: LeaderCore,
-    /// A decision is on its way.
+    /// The command of a decision is in flight.
     deciding: bool,
     /// The latest report of each incarnation, and when it came.
     reports: BTreeMap<IncarnationId, (Timestamp, AgentReport)>,
 }
 
-/// See the module.
+/// The simulated Raft group and its committed state.
 pub(super) struct Raft {
     rng: RefCell<Rng>,
     state: RefCell<ClusterState>,
@@ -87,15 +86,15 @@ pub(super) struct Raft {
     voters: Vec<NodeId>,
     /// Voters whose log is outdated. They count for no majority until a leader has taken them in as new members.
     rejoining: RefCell<BTreeSet<NodeId>>,
-    /// Since when nobody leads, and when the next election is decided.
+    /// Set while there is no leader: the guard of the step `NoLeader`, and the time at which the next election is decided.
     vacant: RefCell<Option<(Under, u64)>>,
-    /// The leader that has resigned. It is not elected next, unless no other can be.
+    /// The leader that has resigned. It wins the next election only if there is no other candidate.
     resigned: Cell<Option<NodeId>>,
     applied: Cell<u64>,
 }
 
 const TICK: Duration = Duration::from_millis(50);
-/// How long a member keeps a request for a newer map.
+/// How long a member holds a request for a newer map before it replies.
 const LONG_POLL: Duration = Duration::from_millis(500);
 
 impl Raft {
@@ -115,13 +114,13 @@ impl Raft {
         }
     }
 
-    /// The committed state. Nobody in the simulation may look at it but checks and the harness.
+    /// Reads the committed state. Only the checks and the harness may do this, and never a simulated agent.
     pub(super) fn inspect<T>(&self, look: impl FnOnce(&ClusterState) -> T) -> T {
         look(&self.state.borrow())
     }
 
-    /// Windows smaller than an operator may have: chunks are small here, and so are roots. For a cluster's first
-    /// moment.
+    /// Sets a smaller window than an operator could, since the simulator's chunks and roots are small. Call it right after
+    /// `Init`.
     pub(super) fn set_window_rows(&self, rows: u32) {
         let mut state = self.state.borrow_mut();
         let cluster = state.map.cluster.as_mut().expect("a cluster with an identity");
@@ -138,7 +137,7 @@ impl Raft {
         self.state.replace(state);
     }
 
-    /// Commands applied.
+    /// Returns the number of commands that have been applied.
     pub(super) fn applied(&self) -> u64 {
         self.applied.get()
     }
@@ -173,7 +172,7 @@ impl Raft {
         is_tolerated
     }
 
-    /// Applies one committed command, and has every invariant of the state checked.
+    /// Applies one committed command, and checks every invariant of the state.
     pub(super) fn apply(&self, cluster: &Cluster, command: Command) -> Reply {
         self.applied.set(self.applied.get() + 1);
         let before = self.state.borrow().clone();
@@ -205,7 +204,7 @@ impl Raft {
 }
 
 impl Cluster {
-    /// Elects and deposes, for as long as the world lives.
+    /// Elects and deposes leaders on every tick, for as long as the simulation runs.
     pub(super) fn run_elections(self: &Rc<Self>) {
         let cluster = Rc::clone(self);
         let world = self.world();
@@ -215,7 +214,7 @@ impl Cluster {
         });
     }
 
-    /// Whether `agent` lives, runs and reaches a majority of the voters, itself included.
+    /// Whether `agent` is alive, is not paused, and reaches a majority of the voters, itself included.
     fn commands_majority(&self, agent: &Agent) -> bool {
         let world = self.world();
         let runs = |agent: &Agent| !agent.process.is_dead() && !world.is_paused(agent.process.id);
@@ -232,7 +231,7 @@ impl Cluster {
         runs(agent) && !rejoining.contains(&agent.node) && reached.count() > self.raft.voters.len() / 2
     }
 
-    /// Returns the other nodes whose Raft members answer `leader`.
+    /// Returns the other nodes whose Raft members reply to `leader`.
     fn answering(&self, leader: NodeId) -> BTreeSet<NodeId> {
         let network = &self.network;
         let runs = |agent: Rc<Agent>| !agent.process.is_dead() && !self.world().is_paused(agent.process.id);
@@ -316,7 +315,7 @@ impl Cluster {
             .collect()
     }
 
-    /// The leader's decisions about drives, scrubs and owners. Its estimate of the cluster time is its own clock.
+    /// Runs the leader's decisions about drives, scrubs and owners. The leader's own clock serves as the cluster time.
     async fn run_policies(self: Rc<Self>, term: u64, agent: Rc<Agent>) {
         let (mut drives, mut owners) = (DrivePolicy::default(), OwnerPolicy::default());
         loop {
@@ -342,7 +341,7 @@ impl Cluster {
         }
     }
 
-    /// The duties of a leader.
+    /// Runs the leader's `LeaderCore` for one term: probes, declarations of death and takeovers.
     async fn lead(self: Rc<Self>, term: u64, agent: Rc<Agent>) {
         while self.raft.term.get() == term {
             agent.process.sleep(TICK).await;
@@ -392,7 +391,7 @@ impl Cluster {
         }
     }
 
-    /// Whether the control port of a node refuses: only then is there no process.
+    /// Probes a node's control port. The port refuses only if the server is powered and reachable, and has no agent process.
     fn probe(self: &Rc<Self>, term: u64, from: NodeId, incarnation: IncarnationId, address: &str) {
         let Some(node) = super::cluster::node_at(address) else {
             return;
@@ -409,7 +408,7 @@ impl Cluster {
         });
     }
 
-    /// The connections of a process that ended were reset: its session breaks.
+    /// Tells the leader that the session of an ended process broke, if the reset of the connection reaches the leader.
     pub(super) fn session_breaks(self: &Rc<Self>, node: NodeId, incarnation: IncarnationId) {
         let leader = self.raft.leader_node();
         let reached = leader.is_some_and(|leader| !self.network.is_cut(node, leader));
@@ -422,7 +421,7 @@ impl Cluster {
         }
     }
 
-    /// Replicates a command from the leader of `term`. `None` when it stopped leading before it knew the outcome.
+    /// Replicates a command from the leader of `term`. Returns `None` if the leader does not learn the outcome.
     async fn commit(self: &Rc<Self>, agent: &Rc<Agent>, term: u64, command: Command) -> Option<Reply> {
         let (giver, reply) = answer();
         self.replicate(Rc::clone(agent), term, command, giver, 100);
@@ -447,7 +446,7 @@ impl Cluster {
         let world = self.world();
         world.at(world.now().after(delay), None, move |_| {
             if cluster.raft.term.get() != term || tries == 0 {
-                // Its successor has the entry, or it is lost.
+                // Either the successor has the entry, or the entry is lost.
                 if cluster.raft.rng.borrow_mut().chance(1, 2) {
                     cluster.raft.apply(&cluster, command);
                 }
@@ -461,7 +460,7 @@ impl Cluster {
         });
     }
 
-    /// A member answers.
+    /// Handles a request at the member of `agent`.
     pub(super) async fn answer(self: Rc<Self>, agent: Rc<Agent>, request: Request) -> Response {
         let hint = self.raft.leader_node();
         let term = self.raft.term.get();

@@ -1,9 +1,11 @@
-//! An operator takes, reads and deletes snapshots of the volumes while the faults last, rotates the cluster key and
-//! changes their compression.
+//! Simulated operators take, read and delete snapshots during the faults. They also rotate the cluster key and change the
+//! volumes' compression. The checks are:
 //!
-//! - What a snapshot holds counts as a read that lasted as long as the command that took it. The checker judges that.
-//! - It never changes, and it exists until it is deleted: also after a recovery from the drives.
-//! - A snapshot, or a group of them, holds no write that began after a write which it lacks was acknowledged.
+//! - A snapshot's contents count as a read that lasted as long as the command that took the snapshot. The linearizability
+//!   checker judges that read.
+//! - A snapshot never changes, and exists until it is deleted, even after a recovery from the drives.
+//! - If a snapshot or a group of snapshots lacks an acknowledged write, it holds no write that started after that
+//!   acknowledgement.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -26,13 +28,13 @@ use super::resources::wrapped_key;
 use super::{HEALED, pass};
 use weft_volume::testing::history::{Action, Block, Outcome, Record, Value, observe};
 
-/// Operators are hosts from this number on.
+/// The host number of the first operator.
 const FIRST_OPERATOR: u16 = 200;
 
-/// Between two looks at the state.
+/// The interval of polls of the state.
 const LOOK: Duration = Duration::from_millis(2);
 
-/// Between two attempts to read.
+/// The pause between two attempts to read.
 const RETRY: Duration = Duration::from_millis(100);
 
 /// A snapshot that has become ready.
@@ -40,9 +42,9 @@ pub(super) struct Taken {
     pub(super) volume: VolumeId,
     pub(super) id: SnapshotId,
     uuid: [u8; 16],
-    /// When it was asked for, and when it was seen to be ready.
+    /// When the snapshot was requested, and when it was seen to be ready.
     span_ns: (u64, u64),
-    /// Its blocks, once they have been read.
+    /// The snapshot's blocks, once they have been read.
     pub(super) image: OnceCell<Vec<Bytes>>,
     is_deleted: Cell<bool>,
 }
@@ -50,11 +52,11 @@ pub(super) struct Taken {
 /// What the operators have done in a run.
 #[derive(Default)]
 pub(super) struct Snapshots {
-    /// Each entry was taken by one command.
+    /// The snapshots, grouped by the command that took them.
     groups: RefCell<Vec<Vec<Rc<Taken>>>>,
     /// Clones that are kept to the end.
     pub(super) clones: RefCell<Vec<clones::Model>>,
-    /// The metadata went back to a backup without notice, and so did its list of snapshots.
+    /// The metadata went back to a backup undetected, so it may have forgotten snapshots.
     pub(super) may_be_forgotten: Cell<bool>,
 }
 
@@ -82,13 +84,13 @@ impl Operator {
         self.client.propose(command.into()).await.is_ok()
     }
 
-    /// Waits up to `most_ms`.
+    /// Sleeps for a random time of up to `most_ms`.
     pub(super) async fn pause(&mut self, most_ms: u64) {
         let pause = Duration::from_micros(self.rng.between(0, most_ms * 1000));
         self.host.process.sleep(pause).await;
     }
 
-    /// Waits until the state has an answer.
+    /// Polls the committed map until `look` returns a value.
     pub(super) async fn wait_for<T>(&self, look: impl Fn(&weft_state::ClusterMap) -> Option<T>) -> T {
         loop {
             if let Some(found) = self.host.cluster.raft.inspect(|state| look(&state.map)) {
@@ -98,7 +100,8 @@ impl Operator {
         }
     }
 
-    /// Takes snapshots of `volumes` at one point. Returns none if that is refused or given up.
+    /// Takes snapshots of `volumes` at one point. The result is empty if the command is refused or the snapshots are
+    /// aborted.
     pub(super) async fn take(&mut self, volumes: &[VolumeId]) -> Vec<Rc<Taken>> {
         let number = self.rng.below(u64::MAX);
         let uuid = |volume: &VolumeId| (u128::from(volume.0) << 64 | u128::from(number)).to_be_bytes();
@@ -132,7 +135,7 @@ impl Operator {
         taken.map(Rc::new).collect()
     }
 
-    /// Reads all blocks of a volume or of its snapshot. Each read is tried again while `goes_on`.
+    /// Reads all blocks of a volume or of its snapshot. A failed read is retried while `goes_on` returns `true`.
     pub(super) async fn read_whole(
         &mut self,
         volume: VolumeId,
@@ -163,7 +166,7 @@ impl Operator {
     async fn read(&mut self, taken: &Taken, goes_on: impl Fn() -> bool) -> bool {
         let cluster = Rc::clone(&self.host.cluster);
         let read = self.read_whole(taken.volume, Operation::ReadSnapshot(taken.id), goes_on);
-        // After a recovery another snapshot may have its number.
+        // After a recovery another snapshot may have the same number.
         let Some(blocks) = read.await.filter(|_| taken.exists(&cluster)) else {
             return false;
         };
@@ -245,7 +248,7 @@ impl Taken {
         })
     }
 
-    /// Returns what its blocks hold, if they have been read.
+    /// Returns the value of each of the snapshot's blocks, if the blocks have been read.
     fn values(&self) -> impl Iterator<Item = (Block, Value)> {
         let volume = (self.volume.0 - 1) as u16;
         let blocks = (0..)
@@ -267,7 +270,7 @@ pub(super) fn schedule(cluster: &Rc<Cluster>) {
     }
 }
 
-/// After the faults: every snapshot and clone that was kept is read once more, and every key has its last wrapping.
+/// After the faults, reads every remaining snapshot and clone once more, and checks that the key rotation finishes.
 pub(super) fn verify(cluster: &Rc<Cluster>) -> Vec<String> {
     if cluster.plan.snapshots == 0 {
         return Vec::new();

@@ -1,20 +1,20 @@
-//! What is checked while a run goes on, whoever does what.
+//! The invariants that are checked throughout a run. A write *lands* when it takes effect on a drive.
 //!
-//! - every write that lands on a drive lands in a chunk that a band of its sender holds, that was granted to a rebuild
-//!   of its sender, or that waits for its sender's fence, and gives a row the bytes it gave it before, wherever the
-//!   column lay then;
-//! - nothing lands in a chunk once a rebuild has installed it;
-//! - nothing lands of an incarnation after its fence on that drive was complete;
-//! - an acknowledged write has a stripe with full m, all w+m shards of which have landed, unless its volume has been
-//!   deleted: an owner that was declared dead and lives answers its hosts until it is fenced, from chunks in
-//!   quarantine, and nobody asks for those bytes again;
-//! - an epoch is granted once, to one incarnation, and one process answers for it;
-//! - a root is never followed by an older one;
-//! - an epoch with a fast tier, and any rebuild, writes only whole indirection units;
-//! - a zone is reset only by its holder, before its first write;
-//! - no block of an encrypted volume lands as plaintext.
+//! - A write lands only in a chunk that its sender holds: in a band, for a rebuild, or in quarantine until the sender's
+//!   fence.
+//! - A row that is written again gets the same bytes as before, even if its column has moved to another chunk.
+//! - Nothing lands in a chunk once a rebuild has installed that chunk.
+//! - No write of an incarnation lands on a drive after the incarnation's fence on that drive is complete.
+//! - An acknowledged write is in a stripe with the full m, all w+m shards of which have landed. A deleted volume is exempt:
+//!   an owner that was declared dead but still runs acknowledges writes to chunks in quarantine until it is fenced, and
+//!   nothing reads those bytes again.
+//! - An epoch is granted once, to one incarnation, and only one process completes commands under it.
+//! - A root is never followed by an older root.
+//! - An epoch with a fast tier, and any rebuild, writes only whole indirection units.
+//! - A zone is reset only by its holder, before the first write.
+//! - No block of an encrypted volume lands as plaintext.
 //!
-//! It keeps the history of the hosts as well, for [`weft_volume::testing::checker`].
+//! This module also keeps the hosts' history, for [`weft_volume::testing::checker`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -38,23 +38,24 @@ use weft_volume::testing::history::{Block, Outcome, Record, Value, named, observ
 
 /// 4 KiB blocks in a MiB.
 pub(super) const BLOCKS_PER_MIB: u64 = MIB / BLOCK_BYTES as u64;
-/// Violations kept: the first ones tell most.
+/// Most violations that are kept. The first violations are the most informative.
 const KEPT: usize = 20;
 
-/// See the module.
+/// The state of the continuous checks, and the hosts' history.
 #[derive(Default)]
 pub(super) struct Watch {
     history: RefCell<Vec<Record>>,
     version: Cell<u32>,
     violations: RefCell<Vec<String>>,
-    /// Incarnations by process. Processes are numbered by the world, incarnations by metadata.
+    /// The incarnation of each process. The simulated world numbers processes, and the metadata service numbers
+    /// incarnations.
     incarnations: RefCell<BTreeMap<IncarnationId, IncarnationId>>,
     fenced: RefCell<BTreeSet<(IncarnationId, DriveId)>>,
     answering: RefCell<BTreeMap<(VolumeId, Epoch), IncarnationId>>,
     granted: RefCell<BTreeMap<(VolumeId, Epoch), IncarnationId>>,
     /// The parity shards that each epoch has to write: in its own pool, and in its fast pool if it has one.
     parities: RefCell<BTreeMap<(VolumeId, Epoch), Parities>>,
-    /// Volumes whose deletion is over. What lands of them is in chunks of no band.
+    /// The volumes whose deletion has finished. Their late writes land in chunks that belong to no band.
     deleted: RefCell<BTreeSet<VolumeId>>,
     stale: Cell<bool>,
     /// The volumes are encrypted.
@@ -62,11 +63,11 @@ pub(super) struct Watch {
     holders: RefCell<BTreeMap<(DriveId, u32), Holder>>,
     rows: RefCell<HashMap<(BandId, u8, u32), u64, FixedState>>,
     stripes: RefCell<HashMap<StripeKey, Shards, FixedState>>,
-    /// The stripes whose data shards hold what a write wrote to a block.
+    /// For each written version of a block, the stripes whose data shards hold it.
     places: RefCell<Places>,
 }
 
-/// By block, client and version.
+/// Stripes by block, client and version.
 type Places = HashMap<(Block, u16, u32), Vec<StripeKey>, FixedState>;
 type Parities = (u8, Option<u8>);
 type StripeKey = (VolumeId, Epoch, StripeNumber, BandId);
@@ -76,7 +77,7 @@ type StripeKey = (VolumeId, Epoch, StripeNumber, BandId);
 struct Holder {
     mib: u32,
     writer: IncarnationId,
-    /// `None` in quarantine.
+    /// The chunk's band and column. `None` for a chunk in quarantine.
     band: Option<(Rc<Band>, u8)>,
     state: Held,
 }
@@ -84,22 +85,22 @@ struct Holder {
 /// What a chunk is held for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Held {
-    /// Stripes, or whatever lands late.
+    /// The stripes of a band, or the late writes to a chunk in quarantine.
     Written,
     /// An attempt to rebuild a column.
     Rebuilding,
-    /// A column that was rebuilt: read only.
+    /// A column that was rebuilt, and may only be read.
     Rebuilt,
 }
 
 #[derive(Default)]
 struct Shards {
-    /// A bit for each: a stripe has at most twenty.
+    /// One bit for each shard that has landed. A stripe has at most twenty shards.
     landed: u32,
     needed: u32,
 }
 
-/// Where an open operation's records are.
+/// The position in the history of the records of an operation in flight.
 pub(super) struct Open {
     first: usize,
     count: usize,
@@ -164,18 +165,18 @@ impl Watch {
         ));
     }
 
-    // Who is who.
+    // Incarnations and owners.
 
     pub(super) fn incarnation_started(&self, process: IncarnationId, incarnation: IncarnationId) {
         self.incarnations.borrow_mut().insert(process, incarnation);
     }
 
-    /// A fence is complete.
+    /// Records that the fence of `incarnation` on `drive` is complete.
     pub(super) fn fenced(&self, incarnation: IncarnationId, drive: DriveId) {
         self.fenced.borrow_mut().insert((incarnation, drive));
     }
 
-    /// Metadata has applied a command: an epoch belongs to one incarnation for ever.
+    /// Checks, after the map has changed, that no epoch is granted to a second incarnation. Records each epoch's parity.
     pub(super) fn applied(&self, state: &ClusterState) {
         for volume in state.map.volumes.values() {
             let Some(owner) = volume.phase.owner() else {
@@ -211,8 +212,8 @@ impl Watch {
 
     // Redundancy.
 
-    /// A write was acknowledged by its engine: every block of it must lie in a stripe that is complete. The bytes are
-    /// the command's own, so their names are enough; what landed was compared byte by byte.
+    /// Checks that every block of an acknowledged write lies in a complete stripe. `bytes` come from the command itself, so
+    /// the client and version in each block identify it. The blocks that landed were compared byte by byte.
     pub(super) fn acknowledged(&self, volume: VolumeId, range: LbaRange, bytes: &Bytes) {
         if self.deleted.borrow().contains(&volume) {
             return;
@@ -241,8 +242,8 @@ impl Watch {
 
     // Landing.
 
-    /// Bands, chunks or roots have changed. A volume's root is never followed by an older one: one of an earlier epoch,
-    /// or one that the same epoch wrote before.
+    /// Call it when bands, chunks or roots have changed. Checks that no volume's root is followed by an older root: one of
+    /// an earlier epoch, or one that the same epoch wrote earlier.
     pub(super) fn layout_changed(&self, before: &ClusterState, after: &ClusterState) {
         self.stale.set(true);
         let gone = before
@@ -330,7 +331,7 @@ impl Watch {
         *self.holders.borrow_mut() = holders;
     }
 
-    /// A write lands.
+    /// Checks a write that lands on a drive.
     pub(super) fn landing(&self, state: &ClusterState, landed: &Landed<'_>) {
         if let Err(what) = self.judge(state, landed) {
             self.violation(format!(
@@ -403,7 +404,8 @@ impl Watch {
         if first + blocks.len() as u32 > band.chunk_size.rows() {
             return Err(format!("it ends past the chunk of {}", band.id));
         }
-        // A rebuild pads a unit with zeroes where it has no shard. An earlier attempt may have had one there.
+        // A rebuild pads an indirection unit with zeroes where it has no shard. An earlier attempt may have had a shard
+        // there.
         let pads =
             holder.state == Held::Rebuilding && (media.unit.rows() > 1 || media.class >= DriveClass::Hdd);
         for (row, bytes) in (first..).zip(blocks) {
@@ -431,7 +433,7 @@ impl Watch {
             return Err(format!("it is not whole units of {}", media.unit));
         }
         let parity = parities.map(|(own, fast)| fast.filter(|_| media == Media::SCM).unwrap_or(own));
-        // A rebuilt shard adds nothing to what was acknowledged for its stripe. A segment has several.
+        // A rebuilt shard does not count towards an acknowledged stripe. One write of a segment has several shards.
         let mut done = 0;
         while landed.whole && holder.state == Held::Written && done < blocks.len() {
             let rows = self.shard_landed(
@@ -446,7 +448,7 @@ impl Watch {
         Ok(())
     }
 
-    /// Notes the shard with which `blocks` start, and returns its rows.
+    /// Records the shard with which `blocks` start, and returns the number of its rows.
     fn shard_landed(
         &self,
         state: &ClusterState,
@@ -516,7 +518,7 @@ impl Watch {
     }
 }
 
-/// Does [`observe`] for a block that may be compressed.
+/// Like [`observe`], for a block that may be compressed.
 fn observe_stored(block: Block, stored: &[u8]) -> Value {
     if stored.len() == BLOCK_BYTES {
         return observe(block, stored);
@@ -528,8 +530,8 @@ fn observe_stored(block: Block, stored: &[u8]) -> Value {
     }
 }
 
-/// Tells bytes apart; nobody here looks for collisions. Of whole blocks, four words at a time, so that no
-/// multiplication waits for the one before it.
+/// A fast hash of whole blocks, which need not resist deliberate collisions. It mixes four words at a time, so that no
+/// multiplication waits for the previous one.
 fn hash(bytes: &[u8]) -> u64 {
     let (blocks, rest) = bytes.as_chunks::<32>();
     debug_assert!(rest.is_empty(), "bytes of blocks");
@@ -551,8 +553,8 @@ mod tests {
     use super::*;
     use weft_volume::testing::history::stamp_into;
 
-    /// An owner that was stopped and declared dead goes on when its volume has been deleted, and answers until it is
-    /// fenced. Not by a seed: what a seed brings about changes with the engine.
+    /// An owner that was paused and declared dead resumes after its volume's deletion, and acknowledges writes until it is
+    /// fenced. The test uses no seed, because the events of a seed change with the engine.
     #[test]
     fn an_acknowledged_write_needs_a_stripe_until_its_volume_is_deleted() {
         let (volume, watch) = (VolumeId(1), Watch::default());

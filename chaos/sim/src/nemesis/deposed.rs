@@ -1,12 +1,12 @@
-//! The situation that the lease is for, brought about on purpose: an owner lives, hosts reach it, and it does not learn
-//! that another one serves its volume.
+//! A steered fault for the situation that the lease exists for: an owner is running and hosts reach it, but it does not
+//! learn that a successor serves its volume.
 //!
-//! It loses its way to metadata first, and goes on renewing its lease. Just before it is declared dead it is cut off from
-//! all other servers, so its lease is fresh and it hears of no fence. What lies on its own drive it can still read. A host
-//! overwrites that through the successor and asks the former owner for it.
+//! The owner first loses its connection to the metadata service, and goes on renewing its lease. Just before it is declared
+//! dead, it is cut off from all other servers, so its lease is fresh and it sees no fence. It can still read the blocks on
+//! its own drive. A host overwrites those blocks through the successor, and then reads them from the former owner.
 //!
-//! Faults drawn at random hardly ever get there: an owner that is cut off from everything at once is silenced about when
-//! its successor begins, and the hosts are all waiting for it then.
+//! Random faults hardly ever produce this situation. An owner that is cut off from everything at once loses its lease about
+//! when its successor starts, and by then all hosts are waiting for that owner.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -20,25 +20,25 @@ use super::Nemesis;
 use crate::host::{Host, volume_id};
 use crate::steps::{Fault, Step};
 
-/// The least that the leader waits for an owner: its last heartbeat may have been a while before it lost its way.
+/// The shortest time until the leader declares a cut-off owner dead. The last heartbeat may precede the cut by an interval.
 const UNMISSED: Duration = SILENCE.saturating_sub(HEARTBEAT).saturating_sub(LOOK);
-/// For a successor to serve. Other faults may keep that from happening.
+/// How long to wait for a successor to serve. Other faults may prevent that.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// How long the former owner stays cut off after it was asked.
+/// How long the former owner stays cut off after the host has sent it the reads.
 const AFTERMATH: Duration = Duration::from_millis(100);
-/// Between two looks.
+/// The interval of polls for a successor.
 const LOOK: Duration = Duration::from_millis(10);
-/// Blocks that are overwritten and asked for: all that the smallest volume has.
+/// The blocks that are overwritten and then read: all blocks of the smallest volume.
 const ASKED: LbaRange = LbaRange {
     start: Lba(0),
     count: 16,
 };
 
 impl Nemesis {
-    /// Lays out one such fault, if the seed has it. `host` is the one that asks.
+    /// Schedules one such fault, if the seed's plan has it. `host` sends the write and the reads.
     pub(super) fn schedule_deposition(self: &Rc<Self>, host: &Rc<Host>) {
         let plan = &self.cluster.plan;
-        // As with any partition: one who is cut off cannot tell a damaged drive from the loss of several.
+        // As with any partition, a node that is cut off cannot tell one damaged drive from the loss of several drives.
         if !plan.deposes || plan.damaged.is_some() {
             return;
         }
@@ -90,7 +90,7 @@ impl Nemesis {
         }
     }
 
-    /// The nodes that have an engine for hosts of `volume`.
+    /// Returns the nodes that have an engine that serves `volume` to hosts.
     fn serving(&self, volume: u16) -> impl Iterator<Item = NodeId> {
         self.cluster.nodes().into_iter().filter(move |node| {
             let agent = self.cluster.agent(*node);
@@ -103,10 +103,11 @@ impl Nemesis {
     }
 }
 
-/// Each block is asked for by itself: most lie on drives that `former` does not reach, and would hold up the others.
+/// Overwrites the blocks through `successor`, and reads them through `former`. Each block has its own read, since most
+/// blocks lie on drives that `former` cannot reach and would hold up the others.
 async fn overwrite_and_ask(host: &Rc<Host>, volume: u16, successor: NodeId, former: NodeId) {
     host.write(volume, successor, ASKED).await;
-    // To the checker, what begins in the instant in which something else ends is concurrent with it.
+    // The checker treats an operation that starts at the instant at which another ends as concurrent with it.
     host.process.sleep(Duration::from_micros(1)).await;
     for start in (0..ASKED.count).map(Lba) {
         let reader = Rc::clone(host);

@@ -1,14 +1,14 @@
-//! The guest tests: `chaos/guest/test`, or `guest PATH-OF-WEFT`.
+//! The tests with Linux guests in QEMU. Run them with `chaos/guest/test`, or `guest PATH-OF-WEFT`.
 //!
-//! - `multipath`: the Linux kernel's own multipath, with the owner stopped under its writes: what it left in sockets
-//!   never lands.
+//! - `multipath`: the Linux kernel's own multipath, with the owner stopped during writes. The writes that are left in the
+//!   owner's sockets never land.
 //! - `boot`: an operating system that boots from a volume, by UEFI and by BIOS.
-//! - `standstill`: a drive whose volume stands still for longer than Linux waits.
-//! - `drives`: volumes as NVMe drives of a guest, through emulated controllers: four at once, resets, fio with verify
-//!   while a storage node is killed, mkfs.ext4, and a second boot that finds it all.
-//! - `nvmet`: the Linux kernel's nvmet as a third-party drive: refused by name without reservations; with them it
-//!   completes a 4+2 that five nodes cannot hold, is used again after it has forgotten its reservations, and data written
-//!   through it comes back when a node is gone.
+//! - `standstill`: a guest's drive whose volume stalls for longer than Linux's I/O timeout.
+//! - `drives`: volumes as NVMe drives of a guest, through emulated controllers: four at once, resets, fio with verify while
+//!   a storage node is killed, mkfs.ext4, and a second boot that finds all data.
+//! - `nvmet`: the Linux kernel's nvmet as an external drive. Without reservations it is refused by name. With reservations
+//!   it completes a 4+2 that five nodes cannot hold, is used again after it has lost its reservations, and serves its shards
+//!   while two nodes are down.
 //! - `secrets`, `nvmet-secrets`: DH-HMAC-CHAP with Linux as the host, and as an external target.
 //! - `follow`: a volume that follows its guest: hot-plug, resize, move.
 //! - `host`: the Linux kernel as a host: discovery, connect, `nvme list`, `nvme id-ctrl`, fio with verify, mkfs.ext4,
@@ -17,7 +17,8 @@
 //! - `tls-keys`: the printed commands, `weft volume mount` and the manual's rotation, through restarts of the agents.
 //! - `paths`: the paths of `weft volume mount` while nodes come and go.
 //! - `power`: a server with systemd that mounts its own volumes is shut down, and loses its power.
-//! - `adapter`, `migration`: guests of `weft adapter` under fio with verify, through faults, an upgrade and a live migration.
+//! - `adapter`, `migration`: guests of `weft adapter` under fio with verify, through faults, an upgrade and a live
+//!   migration.
 //! - `ocfs2`: two guests share a file system, and fence each other with reservations.
 //! - `csi`: the node service of the CSI driver connects a volume with the kernel's NVMe/TCP host.
 //! - `iscsi`: agents in a guest use LUNs of LIO: reservations, an outage in mid-write, a new session and a forced move.
@@ -25,7 +26,7 @@
 //! - `rdma`: agents in a guest serve Linux's host over Soft-RoCE while an owner is killed, and use nvmet-rdma as a drive.
 //! - `smart`: an agent in a guest reports the SMART data of an NVMe drive.
 //!
-//! `guest PATH-OF-WEFT NAME…` runs those that are named.
+//! `guest PATH-OF-WEFT NAME…` runs only the named tests.
 
 mod adapter;
 mod authentication;
@@ -58,13 +59,13 @@ use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
 use weft_proto::units::{Lba, LbaRange};
 
-/// As `chaos/guest/init` writes it.
+/// The guest's host NQN, as `chaos/guest/init` writes it.
 const GUEST_HOSTNQN: &str = "nqn.2014-08.org.nvmexpress:uuid:6b1f2c3d-0000-4000-8000-000000000001";
 
-/// A test of a program.
+/// A test, which takes the path of the `weft` binary.
 type Test = fn(&Path) -> anyhow::Result<()>;
 
-/// What takes longest comes first, so that nothing long is left to run alone at the end.
+/// The name, title and function of each test. The longest tests come first, so that none is left to run alone at the end.
 const TESTS: [(&str, &str, Test); 22] = [
     ("zns", "ZNS drives with zones of a real size", zoned::zns),
     ("null-blk", "small zones that fill up", zoned::null_blk),
@@ -114,7 +115,8 @@ const TESTS: [(&str, &str, Test); 22] = [
     ("smart", "an agent reads a drive's SMART data", smart::test),
 ];
 
-/// Runs only if it is named. Its three agents share two emulated CPUs, on which unoptimised ones miss their heartbeats.
+/// This test runs only if it is named. Its three agents share two emulated CPUs, where unoptimised builds miss their
+/// heartbeats.
 const NEEDS_OPTIMISED_BINARY: &str = "rdma";
 
 fn main() -> anyhow::Result<()> {
@@ -267,7 +269,7 @@ fn nvmet_is_a_drive(program: &Path) -> anyhow::Result<()> {
         agents.wait_until("it is trusted again", |agents| {
             all_agents_say(agents, "registered")
         })?;
-        // Of a wide stripe's six shards three are left, and the one on the third-party drive.
+        // That leaves four of a full stripe's six shards, so reads need the shard on the external drive.
         for node in [3, 4] {
             agents.kill(node)?;
         }
@@ -286,7 +288,7 @@ fn nvmet_is_a_drive(program: &Path) -> anyhow::Result<()> {
     nvmet.stop()
 }
 
-/// Whether all agents stand so with the sixth drive, which is the third party's.
+/// Whether every agent reports `standing` for the sixth drive, which is the external drive.
 fn all_agents_say(agents: &Agents, standing: &str) -> bool {
     agents.list.iter().all(|agent| {
         let shown = agents.weft_json(&["node", "show", &agent.config.name]);
@@ -333,10 +335,10 @@ fn linux_fails_over(program: &Path) -> anyhow::Result<()> {
     agents.wait_for_drives(7)
 }
 
-/// Drives of the guest that has volumes for drives.
+/// The number of volumes that the guest of the test `drives` gets as drives.
 const DRIVES: usize = 4;
 
-/// The one of them whose doorbells are mapped.
+/// The index of the drive whose doorbells are mapped.
 const MAPPED: usize = 3;
 
 fn volumes_are_drives(program: &Path) -> anyhow::Result<()> {
@@ -346,7 +348,7 @@ fn volumes_are_drives(program: &Path) -> anyhow::Result<()> {
     for number in 0..DRIVES {
         let name = format!("disk{number}");
         agents.weft_ok(&["volume", "create", &name, "--size", "128MiB", "--ec", "4+2"])?;
-        // One of them rings in a page that QEMU maps, at an agent of its own, which then hears of no doorbell.
+        // One drive has its doorbells in a page that QEMU maps. It gets its own agent, which should see no doorbell writes.
         let (agent, doorbells): (_, &[_]) = match number {
             MAPPED => (1, &["--map-doorbells"]),
             _ => (0, &[]),
@@ -390,7 +392,7 @@ fn volumes_are_drives(program: &Path) -> anyhow::Result<()> {
     println!(
         "doorbells that trapped: {by_message} of three drives, {mapped} of the one whose doorbells are mapped"
     );
-    // QEMU takes the map away for a moment when a line interrupt comes, which is before the driver has its vectors.
+    // QEMU briefly removes the mapping on a line interrupt, which happens before the driver has set up its vectors.
     ensure!(
         mapped < 100.0,
         "mapped doorbells trap: {mapped} of a thousand commands"
@@ -403,8 +405,8 @@ fn volumes_are_drives(program: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How much longer than until the guest's first reset so many servers stand still that what lies on them cannot be read. The
-/// guest gives its commands up after two seconds.
+/// How long the servers stay paused after the guest's first reset. So many are paused that the volume cannot be read. The
+/// guest's commands time out after two seconds.
 const STANDSTILL: Duration = Duration::from_secs(30);
 
 fn volume_stands_still(program: &Path) -> anyhow::Result<()> {
@@ -418,7 +420,7 @@ fn volume_stands_still(program: &Path) -> anyhow::Result<()> {
         more: &[],
         firmware: None,
     };
-    // The voters stay, and so does the agent of the guest: QEMU would not connect to it again.
+    // The voters keep running, and so does the guest's agent, to which QEMU would not reconnect.
     let mut others = 3..7;
     guest::run_with_drives("standstill.sh", &[], &attached, |line| match line {
         "guest: standing still" => others.clone().try_for_each(|other| agents.pause(other)),
@@ -430,13 +432,13 @@ fn volume_stands_still(program: &Path) -> anyhow::Result<()> {
     })
 }
 
-/// Creates the volume `disk`, which is attached to the guest as a host and served; answers its subsystem.
+/// Creates the volume `disk`, attaches it to the guest as a host, and waits until it is served. Returns the subsystem NQN.
 fn create_disk(agents: &Agents, size: &str) -> anyhow::Result<String> {
     agents.weft_ok(&["volume", "create", "disk", "--size", size, "--ec", "4+2"])?;
     attach_host(agents, "disk")
 }
 
-/// Attaches a volume to the guest as a host, and waits until it is served; answers its subsystem.
+/// Attaches a volume to the guest as a host, and waits until it is served. Returns the subsystem NQN.
 fn attach_host(agents: &Agents, volume: &str) -> anyhow::Result<String> {
     let attached = agents.weft_json(&["volume", "attach", volume, "--host", GUEST_HOSTNQN])?;
     let subnqn = attached["subnqn"]
@@ -446,12 +448,12 @@ fn attach_host(agents: &Agents, volume: &str) -> anyhow::Result<String> {
     Ok(subnqn.to_owned())
 }
 
-/// Attaches a volume to a guest at an agent, and waits until it is served; answers the socket.
+/// Attaches a volume to a guest by vfio-user at an agent, and waits until it is served. Returns the socket's path.
 fn attach_guest(agents: &Agents, folder: &Path, volume: &str, agent: usize) -> anyhow::Result<PathBuf> {
     attach_guest_with(agents, folder, volume, agent, &[])
 }
 
-/// The same with further options.
+/// Like `attach_guest`, with further options of `weft volume attach`.
 fn attach_guest_with(
     agents: &Agents,
     folder: &Path,
@@ -480,7 +482,7 @@ fn attach_guest_with(
     Ok(socket)
 }
 
-/// The options of a guest with these drives, as they are printed for people.
+/// Returns the QEMU options for a guest with these drives, as `weft vm qemu` prints them.
 fn vm_options(agents: &Agents, sockets: &[PathBuf]) -> anyhow::Result<String> {
     let paths: Vec<_> = sockets.iter().map(|path| path.display().to_string()).collect();
     let mut arguments = vec!["vm", "qemu", "--memory-mib", "1536"];
@@ -520,7 +522,7 @@ async fn compare(device: &Device) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the configuration of an agent inside a guest, as a format for `printf`. So is `drives`.
+/// Returns the configuration of an agent inside a guest, as a `printf` format. `drives` must be such a format too.
 fn agent_config(name: &str, address: &str, drives: &str) -> String {
     let ports = [
         ("control", 7420),
