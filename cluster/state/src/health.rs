@@ -1,6 +1,6 @@
 //! The health of a cluster: whether its data is safe, and what an operator should do (`docs/operating/health.md`).
 //!
-//! The leader computes the health on request, from the state and the agents' reports. No automatic decision depends on it.
+//! The leader computes the health on request, from the state and the agents' reports. It takes no action on the result.
 
 mod backups;
 mod check;
