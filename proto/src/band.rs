@@ -112,6 +112,10 @@ impl ChunkSize {
     /// All sizes, the smallest first.
     pub const ALL: [Self; 4] = [Self::Mib1, Self::Mib8, Self::Mib64, Self::Gib1];
 
+    /// The largest size. Code that does not know the size of a chunk must allow for this one.
+    #[doc(hidden)]
+    pub const MAX: Self = Self::ALL[Self::ALL.len() - 1];
+
     /// Returns the chunk size of `mib` MiB, or `None` if there is no such size.
     #[must_use]
     pub fn from_mib(mib: u64) -> Option<Self> {
@@ -120,7 +124,7 @@ impl ChunkSize {
 
     /// Returns the size in MiB, the unit of placement on a drive.
     #[must_use]
-    pub fn mib(self) -> u32 {
+    pub const fn mib(self) -> u32 {
         match self {
             Self::Mib1 => 1,
             Self::Mib8 => 8,

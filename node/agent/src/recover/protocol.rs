@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
-use weft_proto::band::DriveClass;
+use weft_proto::band::{ChunkSize, DriveClass};
 use weft_proto::id::{ClusterId, DriveId, DriveUuid};
 use weft_proto::scan_set::ScanSet;
 use weft_state::ClusterMap;
@@ -12,8 +12,8 @@ use weft_state::recovery::{Catalog, CatalogDrive, CatalogNode};
 use weft_state::secrets::SecretSet;
 use weft_state::security::PublicKey;
 
-/// The most that one step scans. A multiple of the largest chunk.
-pub(crate) const SCAN_MIB_MAX: u32 = 1024;
+/// The most that one step scans. A step must not cut through a chunk.
+pub(crate) const SCAN_MIB_MAX: u32 = ChunkSize::MAX.mib();
 
 /// One step. Those before [`Step::Stop`] change nothing.
 #[derive(Debug, Serialize, Deserialize)]

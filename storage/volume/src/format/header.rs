@@ -465,7 +465,7 @@ impl StripeHeader {
             layer: LayerId(raw.layer.get()),
             epoch: Epoch(raw.epoch.get()),
             geometry,
-            chunk_size: ChunkSize::Mib64,
+            chunk_size: ChunkSize::MAX,
             window_rows: 0,
             version: 0,
             columns: Vec::new(),

@@ -302,7 +302,7 @@ fn zones_are_written_at_their_pointers_through_compaction_moves_outages_and_rebu
 }
 
 #[test]
-fn a_chunk_of_a_gibibyte_is_written_recovered_rebuilt_and_relocated_beyond_row_65535() {
+fn a_chunk_of_a_gibibyte_is_written_recovered_scanned_rebuilt_and_relocated_beyond_row_65535() {
     const LARGE: u64 = 68 * 1024;
     let world = World::new(68);
     add_drives(&world, 3, &zoned(1 + 2048, ChunkSize::Gib1));
@@ -344,8 +344,15 @@ fn a_chunk_of_a_gibibyte_is_written_recovered_rebuilt_and_relocated_beyond_row_6
         .unwrap()
         .unwrap();
     assert!(residents.iter().any(|(_, entry)| entry.row > 65_535));
-    let lost = band.chunk(0).unwrap().drive;
-    fixture.set_health(lost.0, Health::Dead);
+    let chunk = band.chunk(0).unwrap();
+    let device = core.deps.drives.device(chunk.drive).unwrap();
+    let written = chunk.offset_mib..chunk.offset_mib + 320;
+    let scan = crate::survey::scan(device, core.identity.cluster, core.identity.key, written);
+    let found = fixture.run(scan).unwrap();
+    let last_row = residents.iter().map(|(_, entry)| entry.row).max().unwrap();
+    assert_eq!(Vec::from_iter(found.iter().map(|chunk| chunk.band)), [band.id]);
+    assert!(found[0].rows > last_row, "the scan ends at row {}", found[0].rows);
+    fixture.set_health(chunk.drive.0, Health::Dead);
     fixture.rebuild(band.id, 0).unwrap();
     fixture.move_over();
     fixture.check_all();

@@ -154,6 +154,20 @@ fn the_pages_example_is_what_is_written_and_read() {
     assert_eq!(parse(&example()), Ok((header(), PART)));
 }
 
+#[test]
+fn a_scan_accepts_the_last_stripe_of_every_chunk_size() {
+    let parse_at = |row| {
+        let header = StripeHeader { row, ..header() };
+        let block = header.template(&KEY).shard(PART);
+        StripeHeader::parse_anywhere(&block, &KEY, CLUSTER).map(|(parsed, _)| parsed.row)
+    };
+    // The stripe has three rows.
+    for row in [253, 2045, 16_381, 262_141] {
+        assert_eq!(parse_at(row), Ok(row));
+    }
+    assert_eq!(parse_at(262_142), Err(HeaderError::Inconsistent));
+}
+
 /// The example as version 2 had it: without a checksum of the records, which are in the common tag.
 fn example_of_version_2() -> Vec<u8> {
     let mut bytes = example();
