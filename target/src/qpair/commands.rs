@@ -376,7 +376,11 @@ impl<T, W: Wire> Commands<T, W> {
         self.sqhd = (self.sqhd + 1) % self.entries;
         let fuse = match sqe.fuse() {
             Ok(fuse) => fuse,
-            Err(status) => return self.refuse(cid, status),
+            Err(status) => {
+                // Like any other command, this command separates the halves of a pair.
+                self.pair_up(cid, Fuse::Normal);
+                return self.refuse(cid, status);
+            }
         };
         if !self.pair_up(cid, fuse) {
             return self.refuse(cid, Status::ABORTED_MISSING_FUSED.dnr());

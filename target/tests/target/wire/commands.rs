@@ -213,6 +213,13 @@ fn a_fused_pair_writes_only_what_compares_equal() {
         io.command(read_sqe(3, 0, 1), &[]).await;
         assert_eq!(io.answer().await.code(), 0x0a);
         assert_eq!(io.answer().await.ok().cid, 3);
+
+        // A command with the reserved value of FUSE separates them too.
+        io.command(first, &[7; 4096]).await;
+        io.command(fuse(read_sqe(3, 0, 1), 3), &[]).await;
+        assert_eq!(io.answer().await.code(), 0x0a);
+        assert_eq!(io.answer().await.code(), 0x02, "invalid field");
+        assert_eq!(io.execute(second, &[9; 4096]).await.code(), 0x0a);
     });
 }
 
