@@ -118,25 +118,26 @@ fn opens_takes_writes_and_restarts(level: u32, before_restart: impl FnOnce(&mut 
     assert!(in_doubt.min() > Some(0), "it was killed under load");
     cluster.verify_and_write(1);
     assert_eq!(
-        upgrade_status(&cluster.agents)["level"],
-        level,
+        cluster_level(&cluster.agents),
+        Level(level),
         "opening does not raise the level"
     );
     before_restart(&mut cluster.agents);
     cluster.kill_and_restart();
     cluster.verify_and_write(2);
-    assert_eq!(upgrade_status(&cluster.agents)["level"], Level::MAX.0);
+    assert_eq!(cluster_level(&cluster.agents), Level::MAX);
     // The stored parity is still right.
     cluster.agents.wait_for_drives(NODES).unwrap();
     cluster.agents.kill(0).unwrap();
     cluster.verify_and_write(3);
 }
 
-fn upgrade_status(agents: &Agents) -> serde_json::Value {
+/// Waits for a leader, and returns the level in its map. `weft upgrade status` would make each agent hash its binary.
+fn cluster_level(agents: &Agents) -> Level {
     agents
         .wait_until("there is a leader", |agents| agents.leader().is_ok())
         .unwrap();
-    agents.weft_json(&["upgrade", "status"]).unwrap()
+    crate::common::cluster_map(agents).unwrap().level
 }
 
 #[test]
@@ -144,7 +145,7 @@ fn a_cluster_of_level_0_opens_and_finishes_its_upgrade_once_every_node_is_up() {
     opens_takes_writes_and_restarts(0, |agents| {
         agents.wait_for_drives(NODES).unwrap();
         agents.kill(4).unwrap();
-        upgrade_status(agents);
+        cluster_level(agents);
         let refused = agents.weft(&["upgrade", "finish"]).unwrap();
         let message = String::from_utf8_lossy(&refused.stderr);
         assert!(
@@ -159,7 +160,7 @@ fn a_cluster_of_level_0_opens_and_finishes_its_upgrade_once_every_node_is_up() {
             .unwrap();
         let printed = agents.weft_ok(&["--version"]).unwrap();
         let version = printed.trim().strip_prefix("weft ").unwrap();
-        assert_eq!(upgrade_status(agents)["nodes"][0]["version"], version);
+        assert_eq!(run(agents, "upgrade status")["nodes"][0]["version"], version);
     });
 }
 
@@ -348,6 +349,7 @@ fn the_drives_of_level_7_are_recovered() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_node_that_is_lost_before_the_upgrade_is_finished_can_be_rebuilt_and_removed() {
     let directory = folder();
     let mut cluster = Restored::start(directory.path(), 0, |_| ());
