@@ -322,6 +322,7 @@ fn guests_share_the_threads_of_an_adapter(guests: usize, threads: usize) {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn an_adapter_spreads_its_guests_over_its_threads() {
     guests_share_the_threads_of_an_adapter(6, 3);
 }

@@ -6,6 +6,7 @@ use crate::common::{
 };
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_volume_in_use_is_measured_by_reads_alone_and_keeps_its_hosts() {
     let folder = folder();
     let agents = cluster(folder.path(), 3, 128);

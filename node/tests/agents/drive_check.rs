@@ -91,6 +91,7 @@ fn pausing_proxy(target: SocketAddr) -> (SocketAddr, Arc<Mutex<usize>>) {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_target_that_pauses_passes_and_is_added() {
     let folder = folder();
     let agents = cluster(folder.path(), 1, 128);

@@ -325,6 +325,7 @@ fn an_external_drive_that_is_added_again_loses_its_former_registrants() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn an_external_drive_that_returns_larger_and_with_an_older_list_of_registrants_is_corrected() {
     const FORMER: (HostId, u64) = (HostId([0xde; 16]), 0xdead);
     let folder = folder();

@@ -83,6 +83,7 @@ fn truncate_drive(agents: &Agents, index: usize) {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_volume_goes_from_healthy_to_lost_and_back_as_its_drives_go() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 5, 128);

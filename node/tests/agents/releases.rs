@@ -11,6 +11,7 @@ use crate::common::{binary, cluster, expect_refusal, folder, run};
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../testing/fixtures/release-1");
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_release_is_refused_unless_it_is_signed_whole_and_new_enough() {
     let folder = folder();
     let agents = cluster(folder.path(), 3, 128);

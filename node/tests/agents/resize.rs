@@ -12,6 +12,7 @@ use weft_proto::units::{Lba, LbaRange};
 const NEW_CHUNK: u64 = 512;
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_volume_that_grows_takes_commands_past_its_former_end_by_every_path() {
     let folder = folder();
     let agents = cluster(folder.path(), 6, 256);

@@ -217,6 +217,7 @@ fn nodes_join_by_an_administrator_or_a_token_and_a_bootstrap_secret_keeps_others
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn an_open_cluster_becomes_secure_under_io() {
     let directory = folder();
     let mut agents = agents(directory.path(), 4, 128);

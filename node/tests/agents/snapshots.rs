@@ -287,6 +287,7 @@ fn a_schedule_takes_snapshots_that_outlive_it() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
 fn a_recovery_names_a_clone_that_has_lost_its_base() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 3, 256);
