@@ -9,6 +9,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -343,10 +344,12 @@ impl Agents {
         }
         for index in indices {
             let status = self.wait_for_exit(*index)?;
+            let agent = &self.list[*index];
+            let was_killed = status.signal() == Some(rustix::process::Signal::TERM.as_raw());
             ensure!(
-                status.success(),
+                status.success() || was_killed && agent.was_starting(),
                 "agent {} exited with {status}",
-                self.list[*index].config.name
+                agent.config.name
             );
         }
         Ok(())
@@ -769,6 +772,14 @@ impl Agent {
     /// The path of the agent's log file.
     pub fn log_path(&self) -> &Path {
         &self.log_path
+    }
+
+    /// Whether the log ends at a start of the process, before the agent handles signals. On a busy machine an agent may
+    /// be fenced, and restart, at any time.
+    fn was_starting(&self) -> bool {
+        let log = fs::read_to_string(self.log_path()).unwrap_or_default();
+        let last = log.lines().last().unwrap_or_default();
+        last.contains("agent starting") || last.contains("agent fenced")
     }
 
     fn log_tail(&self, lines: usize) -> String {
