@@ -82,7 +82,7 @@ pub(crate) enum AdminAnswer {
     Parked,
 }
 
-/// One host's association with a subsystem. See the module.
+/// One host's association with a subsystem.
 pub(crate) struct Controller {
     registry: Rc<Registry>,
     transport: Transport,

@@ -175,7 +175,7 @@ pub(crate) struct NoCntlid {
     most: usize,
 }
 
-/// The subsystems, namespaces and discovery log that this node presents. See the module.
+/// The subsystems, namespaces and discovery log that this node presents.
 pub struct Registry {
     config: RegistryConfig,
     subsystems: RefCell<BTreeMap<Nqn, Rc<Subsystem>>>,

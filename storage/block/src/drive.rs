@@ -111,7 +111,7 @@ pub enum Engine {
 }
 
 /// A handle to an open drive, which clones share. The lock is released when the last handle has been dropped and the drive's
-/// operations have completed. See the module.
+/// operations have completed.
 #[derive(Clone)]
 pub struct Drive(Rc<Inner>);
 

@@ -37,7 +37,7 @@ const CHUNK_PAGES: usize = CHUNK_BYTES / BLOCK_BYTES;
 
 static ZERO_PAGE: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
-/// A block device that keeps its data in memory. See the module.
+/// A block device that keeps its data in memory.
 pub struct MemoryDrive {
     info: DeviceInfo,
     stores: Stores,

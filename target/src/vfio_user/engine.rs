@@ -96,7 +96,7 @@ struct Shadow {
     events: u64,
 }
 
-/// The queues of one controller in a guest. See the module.
+/// The queues of one controller in a guest.
 pub(super) struct Engine {
     controller: Rc<Controller>,
     /// The highest possible QID.
