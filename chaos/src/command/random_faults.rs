@@ -55,10 +55,18 @@ impl Report {
 }
 
 pub(super) fn run(args: &Args) -> anyhow::Result<bool> {
+    // A wrong `--weft` must not leave an empty directory behind.
+    program(args)?;
     let mut folder = tempfile::Builder::new().prefix("weft-chaos-").tempdir()?;
     eprintln!("cluster in {}, seed {}", folder.path().display(), args.seed);
     let began = Instant::now();
-    let report = torment(args, folder.path(), began)?;
+    let outcome = torment(args, folder.path(), began);
+    // If the cluster fails to form, only the agents' logs say why.
+    let has_failed = outcome
+        .as_ref()
+        .is_err_and(|error| !crate::scenario::is_interruption(error));
+    folder.disable_cleanup(args.keep || has_failed);
+    let report = outcome?;
     let passed = report.passed();
     if !passed {
         write_history(&report.harvest, folder.path())?;

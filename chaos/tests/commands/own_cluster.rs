@@ -31,6 +31,20 @@ fn missing_weft_is_named() {
 }
 
 #[test]
+fn logs_are_kept_if_the_cluster_does_not_form() {
+    let temporary = tempfile::tempdir().unwrap();
+    let output = Command::new(env!("CARGO_BIN_EXE_weft-chaos"))
+        .args(["--loopback", "--weft", "false"])
+        .env("TMPDIR", temporary.path())
+        .output()
+        .unwrap();
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    let mut kept = std::fs::read_dir(temporary.path()).unwrap();
+    let cluster = kept.next().expect("the cluster's directory").unwrap().path();
+    assert!(cluster.join("n1/agent.log").is_file(), "{output:?}");
+}
+
+#[test]
 fn minutes_out_of_range_are_refused() {
     for minutes in ["-1", "NaN", "1e30", "two"] {
         let output = Command::new(env!("CARGO_BIN_EXE_weft-chaos"))
