@@ -156,12 +156,20 @@ fn hunt(arguments: &Arguments, wanted: &str, seeds: &std::ops::Range<u64>) -> Ex
 
     use weft_proto::deliberate::Bug;
 
+    if wanted == "list" {
+        Bug::ALL.iter().for_each(|bug| println!("{bug:?}"));
+        return ExitCode::SUCCESS;
+    }
     // A planted bug may break what asserts protect: a panic counts as found, and need not be seen.
     std::panic::set_hook(Box::new(|_| {}));
     let bugs: Vec<&Bug> = Bug::ALL
         .iter()
         .filter(|bug| wanted == "all" || format!("{bug:?}") == wanted)
         .collect();
+    if bugs.is_empty() {
+        eprintln!("there is no planted bug `{wanted}`; `--bug list` names them");
+        return ExitCode::FAILURE;
+    }
     let seeds = seeds.clone().filter(|seed| arguments.selects(*seed));
     let next = AtomicUsize::new(0);
     let missed = AtomicUsize::new(0);
@@ -178,7 +186,7 @@ fn hunt(arguments: &Arguments, wanted: &str, seeds: &std::ops::Range<u64>) -> Ex
     });
     let missed = missed.into_inner();
     println!("{} bugs planted, {missed} not found", bugs.len());
-    if !bugs.is_empty() && missed == 0 {
+    if missed == 0 {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
