@@ -87,8 +87,8 @@ check_out() {
 # dependencies are those that Clippy has checked.
 document() { cargo doc --workspace --locked --no-deps --lib --examples --keep-going --quiet "$@"; }
 
-# as_clippy COMMAND...: runs the command in the environment of `cargo clippy -- -D warnings`, in which Cargo reuses the
-# results of that run for Weft's own crates too.
+# as_clippy COMMAND...: runs the command in the environment of `cargo clippy -- -D warnings`. Cargo then lints each crate
+# of Weft that it compiles, and reuses the results of `cargo clippy`.
 as_clippy() {
   RUSTC_WORKSPACE_WRAPPER=$(realpath "$(rustc --print sysroot)/bin/clippy-driver") \
   CLIPPY_ARGS=${CLIPPY_ARGS--D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__} "$@"
