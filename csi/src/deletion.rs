@@ -10,6 +10,7 @@ use tonic::Status;
 use weft_client::{Client, VolumeChange};
 use weft_state::ClusterMap;
 use weft_state::map::Volume;
+use weft_state::model::Operation;
 use weft_state::services::Snapshot;
 
 use crate::names;
@@ -101,10 +102,7 @@ pub(crate) async fn collect_garbage(client: &Client, deleted: Option<&str>) -> R
         }
     }
     let map = client.map().await.map_err(status)?;
-    for volume in map
-        .existing_volumes()
-        .filter(|volume| volume.services.trashed.is_none())
-    {
+    for volume in map.volumes_for(Operation::Provision) {
         let Some(former) = names::before_deletion(&volume.name) else {
             continue;
         };

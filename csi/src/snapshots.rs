@@ -7,6 +7,7 @@ use weft_client::Client;
 use weft_proto::id::SnapshotId;
 use weft_state::ClusterMap;
 use weft_state::map::Volume;
+use weft_state::model::Operation;
 use weft_state::services::Snapshot;
 
 use crate::proto::{self, SnapshotEntry, Timestamp};
@@ -25,9 +26,7 @@ fn source_id(volume: &Volume) -> &str {
 /// Returns the snapshots that Kubernetes may know.
 pub(crate) fn all(map: &ClusterMap) -> impl Iterator<Item = Found<'_>> {
     map.snapshots().filter(|(volume, _, snapshot)| {
-        volume.services.trashed.is_none()
-            && !volume.is_store()
-            && !snapshot.name.starts_with(names::BASE_PREFIX)
+        volume.allows(Operation::Provision) && !snapshot.name.starts_with(names::BASE_PREFIX)
     })
 }
 

@@ -3,7 +3,8 @@
 use tonic::{Code, Status};
 use weft_client::{Client, ErrorKind, VolumeDetails, VolumeSpec, VolumeState};
 use weft_host::{filesystem, format};
-use weft_state::map::{Phase, Volume};
+use weft_state::map::Volume;
+use weft_state::model::Operation;
 use weft_state::redundancy::VolumeHealth;
 use weft_state::services::Qos;
 use weft_state::{ClusterMap, Feature};
@@ -17,9 +18,7 @@ use crate::{inspection, names, snapshots};
 const DEFAULT_BYTES: u64 = 1 << 30;
 
 pub(crate) fn is_visible(volume: &Volume) -> bool {
-    volume.services.trashed.is_none()
-        && names::before_deletion(&volume.name).is_none()
-        && !matches!(volume.phase, Phase::Deleting { .. })
+    volume.allows(Operation::Provision) && names::before_deletion(&volume.name).is_none()
 }
 
 pub(crate) fn find<'a>(map: &'a ClusterMap, id: &str) -> Result<&'a Volume> {

@@ -17,6 +17,7 @@ use crate::ClusterState;
 use crate::admission::{FILL_ADMITTED, FILL_STATED, KEPT_FOR_HOSTS_DIVISOR, room_in};
 use crate::health::owner_report;
 use crate::map::{ClusterMap, Pool, Volume};
+use crate::model::Operation;
 use crate::report::Reports;
 
 pub use forecast::Forecast;
@@ -266,7 +267,9 @@ impl ClusterState {
             used_percent = used_percent.max(percent(data_bytes, pool.quota_bytes));
         }
         let total_bytes = data_bytes + free_bytes;
-        let of_users = self.volumes_of(pool).filter(|volume| !volume.is_store());
+        let of_users = self
+            .volumes_of(pool)
+            .filter(|volume| volume.allows(Operation::Count));
         let within_total = |bytes: Option<u64>| bytes.map(|bytes| bytes.min(total_bytes));
         PoolCapacity {
             geometry,

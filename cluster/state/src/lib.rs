@@ -15,6 +15,7 @@
 //! - [`recovery`]: noticing that the state is older than the drives, and restoring it from them;
 //! - [`security`]: who may call a secure cluster, and what each role may do;
 //! - [`hosts`], [`secrets`]: who may use a volume, and how they prove it;
+//! - `model`: what a volume is, what holds its bytes, and what it survives;
 //! - [`services`]: snapshots, clones, limits and the trash;
 //! - [`events`]: the cluster's recent history;
 //! - [`rule`]: which drives a band may use together; [`reserve`]: the space that host writes never get;
@@ -48,6 +49,8 @@ pub mod layout;
 pub mod leader;
 pub mod level;
 pub mod map;
+#[doc(hidden)]
+pub mod model;
 pub mod names;
 pub mod propose;
 pub mod recovery;
@@ -95,7 +98,8 @@ pub use level::{Feature, Level};
 pub use map::ClusterMap;
 
 use layout::{DriveChunks, VolumeLayout};
-use map::{Owner, Phase, Volume};
+use map::{Owner, Volume};
+use model::Operation;
 
 /// Everything the Raft group agrees on.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -263,7 +267,7 @@ impl ClusterState {
             Command::ResizeVolume { volume, size_bytes } => self.resize_volume(volume, size_bytes),
             Command::RenameVolume { volume, name } => self.rename_volume(volume, name),
             Command::DeleteVolume { volume } => {
-                self.check_no_store(volume)?;
+                self.check_changeable(volume)?;
                 self.delete_volume(volume)
             }
             Command::FinishDelete {
@@ -361,14 +365,14 @@ impl ClusterState {
         self.map
             .volumes
             .get(&id)
-            .filter(|volume| !matches!(volume.phase, Phase::Deleting { .. }))
+            .filter(|volume| volume.allows(Operation::Maintain))
             .ok_or(Refusal::NoSuchVolume(id))
     }
 
     /// The same, to change it. The caller says that the map changed.
     fn volume_mut(&mut self, id: VolumeId) -> Result<&mut Volume, Refusal> {
         self.any_volume_mut(id)
-            .filter(|volume| !matches!(volume.phase, Phase::Deleting { .. }))
+            .filter(|volume| volume.allows(Operation::Maintain))
             .ok_or(Refusal::NoSuchVolume(id))
     }
 

@@ -5,6 +5,7 @@ use weft_proto::id::PoolId;
 
 use super::command::{NewPool, Refusal, Reply};
 use super::map::{DriveClass, Pool};
+use super::model::Operation;
 use super::{ClusterState, Feature, invalid, names};
 
 impl Pool {
@@ -100,7 +101,9 @@ impl ClusterState {
                 .ok_or(Refusal::NoSuchPool(id));
         };
         let in_pool = || self.map.volumes.values().filter(|volume| volume.pool == id);
-        let volumes = in_pool().filter(|volume| !volume.is_store()).count();
+        let volumes = in_pool()
+            .filter(|volume| volume.services.kind().allows(Operation::Count))
+            .count();
         if volumes == 0 && in_pool().next().is_some() {
             return Err(Refusal::Conflict(format!(
                 "pool {0} still has its store of shared blocks; run `weft pool set {0} --dedup off` and \

@@ -13,6 +13,7 @@ use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, VolumeId};
 
 use crate::layout::BandRecord;
 use crate::map::{Phase, Volume};
+use crate::model::Operation;
 use crate::redundancy::{MissingDrives, VolumeHealth};
 use crate::{ClusterMap, ClusterState, Feature, Refusal, Reply, invalid};
 
@@ -250,7 +251,9 @@ impl ClusterState {
             }
         }
         let changed = state != volume.salvage;
-        marks_snapshots &= changed && !volume.is_store() && self.map.supports(Feature::SalvagedSnapshots);
+        marks_snapshots &= changed
+            && volume.services.kind().allows(Operation::Change)
+            && self.map.supports(Feature::SalvagedSnapshots);
         let volume = self.volume_mut(id)?;
         volume.salvage = state;
         for snapshot in volume.services.snapshots.values_mut() {

@@ -57,7 +57,8 @@ use crate::command::NewVolume;
 use crate::events::Sender;
 use crate::invariants::Violation;
 use crate::labels::{Labels, Selector};
-use crate::map::{Phase, Volume};
+use crate::map::Volume;
+use crate::model::{Kind, Operation};
 use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply};
 
 /// The data services of one volume.
@@ -386,7 +387,7 @@ impl ClusterState {
         use ServiceCommand as C;
         match command.acts() {
             Acts::AsOwner(volume, epoch) => _ = self.owner_at(volume, epoch)?,
-            Acts::OnVolumes(volumes) => volumes.iter().try_for_each(|id| self.check_no_store(*id))?,
+            Acts::OnVolumes(volumes) => volumes.iter().try_for_each(|id| self.check_changeable(*id))?,
             Acts::AsAdministrator => {}
         }
         match command {
@@ -448,7 +449,7 @@ impl ClusterState {
                 self.set_qos(volume, change.applied_to(self.volume(volume)?.services.qos))
             }
             C::SetQosCeiling { volume, change } => {
-                self.check_no_store(volume)?;
+                self.check_changeable(volume)?;
                 self.set_qos_ceiling(volume, change)
             }
             C::SetReservations {
@@ -472,23 +473,15 @@ impl ClusterState {
         }
     }
 
-    /// Checks that a volume may get a host or a snapshot: it is finished, and neither in the trash nor being reverted.
+    /// Checks that a volume may get a host or a snapshot.
     pub(crate) fn check_usable(&self, id: VolumeId) -> Result<&Volume, Refusal> {
-        let volume = self.volume(id)?;
-        let name = &volume.name;
-        if volume.services.trashed.is_some() {
-            return Err(conflict(format!(
-                "volume {name} is in the trash; run `weft trash restore {name}` first"
-            )));
-        }
-        self.check_readable(id)
+        self.check_ready_for(id, Operation::Use)
     }
 
-    /// Like [`Self::check_usable`], but accepts a volume in the trash.
-    fn check_readable(&self, id: VolumeId) -> Result<&Volume, Refusal> {
-        let volume = self.volume(id)?;
+    /// Checks that a volume allows `operation`, and is not being reverted.
+    fn check_ready_for(&self, id: VolumeId, operation: Operation) -> Result<&Volume, Refusal> {
+        let volume = self.volume_for(id, operation)?;
         let name = &volume.name;
-        volume.check_finished()?;
         if volume.services.pending_revert().is_some() {
             return Err(conflict(format!(
                 "volume {name} is being reverted; try again when it serves"
@@ -537,8 +530,7 @@ impl ClusterMap {
 
     /// Returns the volumes that are not being deleted, including the volumes in the trash.
     pub fn existing_volumes(&self) -> impl Iterator<Item = &Volume> {
-        let volumes = self.volumes.values();
-        volumes.filter(|volume| !matches!(volume.phase, Phase::Deleting { .. }))
+        self.volumes_for(Operation::Maintain)
     }
 }
 
@@ -561,13 +553,13 @@ pub fn services_are_consistent(state: &ClusterState) -> Vec<Violation> {
             state.map.supports(Feature::DataServices) || services.is_unused(),
             "has data services below level 5",
         );
-        let is_closed = services.trashed.is_some() || services.pending_revert().is_some();
+        let is_closed = !services.kind().allows(Operation::Use) || services.pending_revert().is_some();
         check(
             !is_closed || volume.allowed_hosts.is_empty(),
             "has hosts that it may not have",
         );
         check(
-            services.filling.is_none() || volume.allowed_hosts.is_empty() && services.snapshots.is_empty(),
+            services.kind() != Kind::Unfinished || services.snapshots.is_empty(),
             "is in use although it is unfinished",
         );
         let names: BTreeSet<&str> = services.snapshots.values().map(|one| &*one.name).collect();

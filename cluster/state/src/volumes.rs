@@ -12,6 +12,7 @@ use super::map::{ClusterMap, Drive, DriveState, Origin, Phase, Pool, Volume};
 use super::pools::check_pool_geometry;
 use super::scrub::ScrubState;
 use super::{ClusterState, Feature, invalid, names};
+use crate::model::{Kind, Operation};
 use crate::services::Services;
 
 impl ClusterMap {
@@ -151,8 +152,7 @@ impl ClusterState {
     }
 
     pub(super) fn resize_volume(&mut self, id: VolumeId, size_bytes: u64) -> Result<Reply, Refusal> {
-        let volume = self.volume(id)?;
-        volume.check_not_a_store()?;
+        let volume = self.volume_for(id, Operation::Change)?;
         for geometry in [volume.geometry].into_iter().chain(volume.next_geometry) {
             self.check_size(size_bytes, geometry)?;
         }
@@ -175,7 +175,7 @@ impl ClusterState {
         if self.volume(id)?.name == name {
             return Ok(Reply::Unchanged);
         }
-        self.volume(id)?.check_finished()?;
+        self.volume_for(id, Operation::Move)?;
         names::check(self.map.level, "name", &name)?;
         if self.map.volume_named(&name).is_some() {
             return Err(Refusal::NameTaken(name));
@@ -283,7 +283,7 @@ impl ClusterState {
         let to = volume.next_placement().pool;
         let to = self.map.pools.get(&to).ok_or(Refusal::NoSuchPool(to))?;
         self.map.check_fast_parity(to, geometry)?;
-        if volume.is_store() {
+        if volume.kind() == Kind::Store {
             self.check_store_parity(volume, geometry)?;
             self.check_reencoding_fits(volume, geometry)?;
         } else if volume.tiers.next_pool.is_some() {
@@ -341,7 +341,7 @@ impl ClusterState {
         };
         self.forget_adapters(&volume.allowed_hosts);
         // No host has seen an unfinished volume.
-        if self.map.supports(Feature::UniqueNqns) && volume.services.filling.is_none() {
+        if self.map.supports(Feature::UniqueNqns) && volume.services.kind() != Kind::Unfinished {
             self.retired_nqns.insert(&volume.subnqn);
         }
     }

@@ -188,7 +188,7 @@ impl Work {
                     .map(|(work, _)| (work, volume.name.clone())),
             );
         }
-        if map.existing_volumes().any(|volume| volume.is_store()) {
+        if map.stores().next().is_some() {
             let pools = client.dedup_status(None).await?.into_iter();
             all.extend(
                 pools

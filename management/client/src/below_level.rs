@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use futures_util::future::join_all;
 use weft_proto::id::{IncarnationId, NodeId};
 use weft_state::health::{self, ClusterHealth, Code, HealthStatus, Severity, VolumeStatus};
-use weft_state::map::{DriveCondition, DriveHome, Phase};
+use weft_state::map::{DriveCondition, DriveHome};
 use weft_state::redundancy::{MissingDrives, VolumeHealth};
 use weft_state::report::AgentReport;
 use weft_state::{ClusterMap, Feature};
@@ -47,11 +47,7 @@ impl Client {
         let mut health = health::assess_agent(map, NodeId(0), &no_report, unix_now());
         let missing = MissingDrives::of(map);
         let is_any_missing = view::drives(map).any(|drive| !map.in_service(drive));
-        let volumes = map
-            .volumes
-            .values()
-            .filter(|volume| !matches!(volume.phase, Phase::Deleting { .. }));
-        let volumes: Vec<_> = volumes.collect();
+        let volumes = Vec::from_iter(map.existing_volumes());
         let owners = Owners::query(self, map, &volumes).await;
         let mut by_health: BTreeMap<VolumeHealth, Vec<String>> = BTreeMap::new();
         for volume in volumes {

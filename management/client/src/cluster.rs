@@ -17,6 +17,7 @@ use weft_state::ClusterMap;
 use weft_state::capacity::PoolCapacity;
 use weft_state::health::{ClusterHealth, TierStatus};
 use weft_state::map::{Cluster, DomainLevel, Pool};
+use weft_state::model::Operation;
 use weft_state::redundancy::VolumeHealth;
 use weft_state::report::IoRates;
 use weft_state::reserve::PoolSpace;
@@ -398,7 +399,7 @@ impl ClusterStatus {
             drives: online.len() + offline.len(),
             drives_online: online.len(),
             drives_down: offline.into_iter().map(|drive| drive.name.clone()).collect(),
-            volumes: map.volumes.values().filter(|volume| !volume.is_store()).count(),
+            volumes: map.volumes_for(Operation::Count).count(),
             volumes_waiting: waiting.map(|volume| volume.name.clone()).collect(),
             pools: pools
                 .map(|(id, space)| PoolStatus {
@@ -414,7 +415,9 @@ impl ClusterStatus {
                 .collect(),
             // De-duplication stores are left out: a store's health shows in the volumes that use the store.
             volumes_by_health: count_by_health(health, |id| {
-                !map.volumes.get(id).is_some_and(|volume| volume.is_store())
+                map.volumes
+                    .get(id)
+                    .is_none_or(|volume| volume.allows(Operation::Count))
             }),
             health: HealthReport::of(health),
             recovery: RebuildStatus::new(map, status, health),

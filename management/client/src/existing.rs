@@ -7,7 +7,8 @@ use weft_state::ClusterMap;
 use weft_state::classes::format_classes;
 use weft_state::command::NewPool;
 use weft_state::map::DriveClass;
-use weft_state::map::{Phase, Pool, Volume};
+use weft_state::map::{Pool, Volume};
+use weft_state::model::Operation;
 
 use crate::{Client, Error, ErrorKind, Result, SnapshotInfo, VolumeSpec, format_bytes, view};
 
@@ -117,7 +118,7 @@ impl Client {
 
 fn compare_volume(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> Result<()> {
     let name = &volume.name;
-    if matches!(volume.phase, Phase::Deleting { .. }) {
+    if !volume.allows(Operation::Maintain) {
         return Err(
             Error::refused(format!("volume {name} is being deleted")).with_hint("try again when it is gone")
         );

@@ -13,6 +13,7 @@ use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
 use weft_state::health::{ClusterHealth, Tolerance};
 use weft_state::map::{DomainLevel, Drive, DriveHome, Node, NodeState, Pool, Volume};
+use weft_state::model::Operation;
 use weft_state::redundancy::VolumeHealth;
 
 use crate::owners::Owners;
@@ -274,9 +275,8 @@ impl PoolInfo {
             rebuild_room: pool.rebuild_room,
             dedup: pool.dedup,
             volumes: map
-                .volumes
-                .values()
-                .filter(|volume| volume.pool == pool.id && !volume.is_store())
+                .volumes_for(Operation::Count)
+                .filter(|volume| volume.pool == pool.id)
                 .count(),
         }
     }

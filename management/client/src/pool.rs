@@ -10,6 +10,7 @@ use weft_proto::compression::Compression;
 use weft_state::admission::{RebuildRoom, SpaceCommand};
 use weft_state::command::NewPool;
 use weft_state::map::{DomainLevel, DriveClass, Pool};
+use weft_state::model::Operation;
 use weft_state::rule::PlacementCommand;
 use weft_state::services::{DedupCommand, ServiceCommand};
 use weft_state::tiers::{FastPool, TierCommand};
@@ -379,9 +380,8 @@ impl Client {
         let geometry = change.geometry.unwrap_or(pool.geometry);
         pool.geometry = geometry;
         let volumes = map
-            .volumes
-            .values()
-            .filter(|volume| volume.pool == pool.id && !volume.is_store());
+            .volumes_for(Operation::Count)
+            .filter(|volume| volume.pool == pool.id);
         Ok(ChangedPool {
             ec: geometry,
             volumes_unchanged: volumes.filter(|volume| volume.geometry != geometry).count(),

@@ -4,6 +4,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use weft_proto::id::VolumeId;
 use weft_state::map::{Origin, Phase, Volume};
+use weft_state::model::Operation;
 use weft_state::scrub::ScrubState;
 use weft_state::{ClusterMap, Command, Feature};
 
@@ -59,7 +60,11 @@ impl Client {
         for _ in 0..=START_ATTEMPTS {
             let (mut started, mut commands) = (Vec::new(), Vec::new());
             for before in &volumes {
-                let Some(volume) = map.volumes.get(&before.id).filter(|volume| !is_deleting(volume)) else {
+                let Some(volume) = map
+                    .volumes
+                    .get(&before.id)
+                    .filter(|volume| volume.allows(Operation::Maintain))
+                else {
                     continue;
                 };
                 let finished = volume.scrub.last.filter(|pass| pass.number > before.scrub.passes);
@@ -105,11 +110,6 @@ fn select<'a>(map: &'a ClusterMap, names: &[String]) -> Result<Vec<&'a Volume>> 
     names
         .iter()
         .try_for_each(|name| volume_named(map, name).map(drop))?;
-    let is_selected =
-        |volume: &&Volume| (names.is_empty() || names.contains(&volume.name)) && !is_deleting(volume);
-    Ok(map.volumes.values().filter(is_selected).collect())
-}
-
-fn is_deleting(volume: &Volume) -> bool {
-    matches!(volume.phase, Phase::Deleting { .. })
+    let is_selected = |volume: &&Volume| names.is_empty() || names.contains(&volume.name);
+    Ok(map.existing_volumes().filter(is_selected).collect())
 }

@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use weft_state::labels::Selector;
 use weft_state::map::Volume;
+use weft_state::model::Operation;
 use weft_state::services::{LabelCommand, format_interval};
 use weft_state::{ClusterMap, Feature};
 
@@ -107,10 +108,8 @@ impl Client {
 }
 
 fn selected<'a>(map: &'a ClusterMap, selector: &'a Selector) -> impl Iterator<Item = &'a Volume> {
-    map.user_volumes().filter(|volume| {
-        let services = &volume.services;
-        services.trashed.is_none() && services.filling.is_none() && selector.matches(&services.labels)
-    })
+    map.volumes_for(Operation::Schedule)
+        .filter(|volume| selector.matches(&volume.services.labels))
 }
 
 /// Returns the selector from which `volume` has its schedule of snapshots with this interval, unless that is its own.

@@ -10,6 +10,7 @@ use weft_proto::grpc::admin::CountSnapshotsRequest;
 use weft_proto::id::{SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_state::map::Volume;
+use weft_state::model::Operation;
 use weft_state::services::{NewSnapshot, ServiceCommand, Snapshot};
 use weft_state::{ClusterMap, Command, Feature};
 
@@ -228,9 +229,9 @@ impl Client {
             .ok()
             .flatten()
             .unwrap_or_default();
-        let listed = map
-            .snapshots()
-            .filter(|(volume, ..)| named.map_or(!volume.is_store(), |named| named.id == volume.id));
+        let listed = map.snapshots().filter(|(volume, ..)| {
+            named.map_or(volume.allows(Operation::Count), |named| named.id == volume.id)
+        });
         let info = |(volume, id, snapshot): (&Volume, SnapshotId, &Snapshot)| SnapshotInfo {
             exclusive_bytes: counted.exclusive_bytes.get(&id.0).copied(),
             ..SnapshotInfo::new(&map, volume, id, snapshot)

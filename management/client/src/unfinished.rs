@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use weft_proto::filter;
-use weft_state::map::{Phase, Volume};
+use weft_state::map::Volume;
+use weft_state::model::{Kind, Operation};
 use weft_state::services::{FillCommand, Filling, Lease};
 use weft_state::{ClusterMap, Command, Feature};
 
@@ -138,7 +139,7 @@ impl Client {
     ) -> Result<()> {
         let is_settled = |map: &ClusterMap| {
             map.volume_named(temporary_name)
-                .is_none_or(|left| !matches!(left.phase, Phase::Deleting { .. }))
+                .is_none_or(|left| left.allows(Operation::Maintain))
         };
         let (_, map) = self.wait_until(is_settled).await?;
         if map.volume_named(temporary_name).is_some() {
@@ -328,11 +329,11 @@ impl UnfinishedVolume {
         let is_settled = |map: &ClusterMap| {
             map.volumes
                 .get(&volume)
-                .is_none_or(|left| !matches!(left.phase, Phase::Deleting { .. }))
+                .is_none_or(|left| left.allows(Operation::Maintain))
         };
         let (_, map) = self.client.wait_until(is_settled).await?;
         Ok(map
             .existing_volumes()
-            .any(|left| left.id == volume && left.services.filling.is_some()))
+            .any(|left| left.id == volume && left.kind() == Kind::Unfinished))
     }
 }

@@ -14,6 +14,7 @@ use weft_state::command::{NewVolume, Refusal};
 use weft_state::health::ClusterHealth;
 use weft_state::labels::{self, Labels};
 use weft_state::map::{Phase, Presentation, Volume};
+use weft_state::model::{Kind, Operation};
 use weft_state::redundancy::VolumeHealth;
 use weft_state::services::ServiceCommand;
 use weft_state::{ClusterMap, Command, Feature};
@@ -291,11 +292,7 @@ impl Client {
     /// Lists all volumes, except those in the trash and the hidden stores of de-duplication.
     pub async fn volumes(&self) -> Result<Vec<VolumeDetails>> {
         let map = self.map().await?;
-        let volumes: Vec<_> = map
-            .volumes
-            .values()
-            .filter(|volume| volume.services.trashed.is_none() && !volume.is_store())
-            .collect();
+        let volumes: Vec<_> = map.volumes_for(Operation::List).collect();
         let owners = Owners::query_all(self, &map).await;
         let health = self.assessment(&map).await?;
         Ok(volumes
@@ -483,7 +480,10 @@ impl Client {
     pub async fn delete_volume(&self, name: &str, force: bool) -> Result<DeletedVolume> {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
-        volume.check_not_a_store()?;
+        // A repeated deletion waits for the first.
+        if volume.allows(Operation::Maintain) {
+            volume.check_allows(Operation::Change)?;
+        }
         if !force && !volume.allowed_hosts.is_empty() {
             let users = users(self, &map, volume).await.join(", ");
             return Err(Error::refused(format!("volume {name} is in use by {users}"))
@@ -509,10 +509,7 @@ impl Client {
         }
         let mut trash = None;
         let is_needed = volume.is_held() || map.clones_of(id, None).next().is_some();
-        if volume.services.trashed.is_none()
-            && volume.services.filling.is_none()
-            && (is_recoverable || is_needed)
-        {
+        if volume.allows(Operation::Trash) && (is_recoverable || is_needed) {
             let at = crate::unix_now();
             self.propose(ServiceCommand::Trash { volume: id, at }.into())
                 .await?;
@@ -564,7 +561,7 @@ impl VolumeState {
             Phase::Serving { .. } if status.lacks_filter => Self::WaitingForFilter,
             Phase::Serving { .. } if status.lacks_base => Self::WaitingForBase,
             Phase::Serving { .. } if !owners.is_readable(volume, health) => Self::WaitingForDrives,
-            Phase::Serving { .. } if volume.services.filling.is_some() => Self::Unfinished,
+            Phase::Serving { .. } if volume.kind() == Kind::Unfinished => Self::Unfinished,
             Phase::Serving { .. } => Self::Serving,
             Phase::Deleting { .. } => Self::Deleting,
         }
@@ -597,7 +594,7 @@ pub(crate) fn volume_named<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Vo
         let (trashed, others): (Vec<_>, Vec<_>) = map
             .volumes
             .values()
-            .partition(|volume| volume.services.trashed.is_some());
+            .partition(|volume| volume.services.kind() == Kind::Trashed);
         let error = Error::not_found("volume", name, others.iter().map(|volume| &volume.name));
         match trashed
             .iter()

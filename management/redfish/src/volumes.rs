@@ -9,6 +9,7 @@ use weft_proto::compression::Compression;
 use weft_proto::id::{DriveUuid, PoolId};
 use weft_proto::units::MIB;
 use weft_state::ClusterMap;
+use weft_state::model::Operation;
 use weft_state::redundancy::VolumeHealth;
 
 use crate::Call;
@@ -30,9 +31,8 @@ pub(crate) fn split(id: &str) -> (&str, Option<&str>) {
 pub(crate) fn paths(map: &ClusterMap, pool: Option<PoolId>) -> Vec<String> {
     let mut paths = Vec::new();
     for volume in map
-        .volumes
-        .values()
-        .filter(|volume| volume.services.trashed.is_none() && pool.is_none_or(|pool| pool == volume.pool))
+        .volumes_for(Operation::List)
+        .filter(|volume| pool.is_none_or(|pool| pool == volume.pool))
     {
         paths.push(format!("{VOLUMES}/{}", volume.name));
         paths.extend(

@@ -10,9 +10,10 @@ use crate::classes::format_classes;
 use crate::journal::Journal;
 use crate::leader::Cause;
 use crate::map::{
-    ClusterMap, Drive, DriveCondition, DriveHome, DriveState, Node, NodeState, Origin, Phase, Pool,
-    Presentation, Volume,
+    ClusterMap, Drive, DriveCondition, DriveHome, DriveState, Node, NodeState, Origin, Pool, Presentation,
+    Volume,
 };
+use crate::model::Operation;
 use crate::services::{Services, format_interval};
 
 /// Returns the events of one command. Nodes come first, so that a failure precedes the takeovers that it causes.
@@ -401,7 +402,7 @@ impl Changes<'_> {
 
     fn volume(&mut self, old: Option<&Volume>, new: Option<&Volume>, head: &mut Head) {
         let (map, stamp) = (self.after, self.stamp);
-        let exists = |volume: &&Volume| !matches!(volume.phase, Phase::Deleting { .. });
+        let exists = |volume: &&Volume| volume.allows(Operation::Maintain);
         let (old, new) = (old.filter(exists), new.filter(exists));
         let Some(named) = new.or(old) else { return };
         // A volume goes to the trash under the name by which it is known.

@@ -12,6 +12,7 @@ use super::owner_report;
 use crate::admission::{RebuildRoom, bands_max};
 use crate::capacity::{PoolCapacity, default_fits, installed_domains, recommended_geometry};
 use crate::map::{Pool, Volume};
+use crate::model::Operation;
 use crate::report::Reports;
 use crate::{ClusterMap, ClusterState};
 
@@ -96,11 +97,15 @@ fn advice(state: &ClusterState, pool: &Pool, reports: &Reports) -> String {
         "add drives (`weft drive add`) or nodes, bring back any that are down, or delete or trim data"
             .to_owned()
     };
-    let mut volumes = Vec::from_iter(state.volumes_of(pool).filter(|volume| !volume.is_store()));
+    let mut volumes = Vec::from_iter(
+        state
+            .volumes_of(pool)
+            .filter(|volume| volume.allows(Operation::Change)),
+    );
     volumes.sort_by_cached_key(|volume| Reverse(stored(volume)));
     let (trashed, others): (Vec<&Volume>, Vec<&Volume>) = volumes
         .iter()
-        .partition(|volume| volume.services.trashed.is_some());
+        .partition(|volume| volume.allows(Operation::Untrash));
     if let Some(largest) = trashed.first() {
         text += &format!(
             "; the trash holds {} in {} (`weft trash purge {}`)",
@@ -193,7 +198,7 @@ fn check_volumes(state: &ClusterState, pool: &Pool, reports: &Reports, found: &m
             .filling
             .as_ref()
             .is_some_and(|filling| filling.writer == 0);
-        if is_abandoned || is_partial && volume.services.trashed.is_none() && is_idle() {
+        if is_abandoned || is_partial && volume.allows(Operation::Provision) && is_idle() {
             let action = format!(
                 "run the restore again to resume it, or free the space with `weft volume delete {name}`"
             );

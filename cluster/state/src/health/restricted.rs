@@ -7,6 +7,7 @@ use weft_proto::id::PoolId;
 use super::check::{Code, Findings, Severity};
 use super::{ClusterHealth, HealthStatus};
 use crate::ClusterMap;
+use crate::model::Operation;
 use crate::redundancy::VolumeHealth;
 
 const ACTION: &str = "ask an administrator, who sees the cause";
@@ -20,7 +21,11 @@ impl ClusterHealth {
 
         let mut found = Findings::default();
         // The members of a store have its health.
-        for (id, status) in self.volumes.iter().filter(|(id, _)| !map.volumes[*id].is_store()) {
+        for (id, status) in self
+            .volumes
+            .iter()
+            .filter(|(id, _)| map.volumes[*id].allows(Operation::Count))
+        {
             let (code, severity) = match status.health {
                 VolumeHealth::Healthy => continue,
                 VolumeHealth::Degraded => (Code::VolumeDegraded, Severity::Warning),

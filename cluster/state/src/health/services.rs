@@ -8,6 +8,7 @@ use super::check::{Code, Findings, Severity};
 use super::{Tolerance, VolumeStatus};
 use crate::ClusterMap;
 use crate::map::Volume;
+use crate::model::Operation;
 use crate::redundancy::VolumeHealth;
 use crate::report::Reports;
 use crate::services::format_interval;
@@ -161,10 +162,7 @@ pub(super) fn check_filters(map: &ClusterMap, reports: &Reports, found: &mut Fin
 
 /// Names the volumes whose schedule has stopped taking snapshots.
 pub(super) fn check_schedules(map: &ClusterMap, unix_now: u64, found: &mut Findings) {
-    for volume in map
-        .existing_volumes()
-        .filter(|volume| volume.services.trashed.is_none())
-    {
+    for volume in map.volumes_for(Operation::Schedule) {
         let is_full = || map.check_snapshot_room(volume, 1).is_err();
         let stalled = volume
             .services

@@ -86,10 +86,7 @@ pub(super) fn assess_all(
     };
     let unserved: BTreeSet<_> = reports.values().flat_map(|report| &report.unserved).collect();
     let mut all = Volumes::default();
-    for volume in map.volumes.values() {
-        if matches!(volume.phase, Phase::Deleting { .. }) {
-            continue;
-        }
+    for volume in map.existing_volumes() {
         let reported = owner_report(volume, reports);
         let redundancy = match reported {
             Some((agent, report)) if missing.missing.is_subset(&agent.missing_drives) => {

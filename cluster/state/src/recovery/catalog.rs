@@ -13,7 +13,8 @@ use crate::Feature;
 use crate::constants::Constants;
 use crate::healing::Policy;
 use crate::labels::Selector;
-use crate::map::{Cluster, ClusterMap, DriveClass, DriveHome, DriveState, Phase, Pool, Volume};
+use crate::map::{Cluster, ClusterMap, DriveClass, DriveHome, DriveState, Pool, Volume};
+use crate::model::Operation;
 use crate::secrets::{Holder, Requirement};
 use crate::services::{Selection, Services};
 
@@ -136,7 +137,7 @@ impl Catalog {
         let existing = map
             .volumes
             .values()
-            .filter(|volume| !matches!(volume.phase, Phase::Deleting { .. }));
+            .filter(|volume| volume.allows(Operation::Maintain));
         let parity = existing
             .clone()
             .filter(|_| map.supports(Feature::ScanSets))

@@ -14,6 +14,7 @@ use weft_proto::id::{NodeId, PoolId, VolumeId};
 use super::holds::is_backup_name;
 use super::{HoldCommand, ServiceCommand, conflict, format_interval};
 use crate::map::Volume;
+use crate::model::Operation;
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid, names};
 
 /// Most repositories that schedules name.
@@ -242,7 +243,7 @@ impl ClusterMap {
     pub fn backup_schedules<'a>(&'a self, volume: &'a Volume) -> BTreeMap<&'a String, BackupSchedule> {
         let services = &volume.services;
         let mut all: BTreeMap<&String, BackupSchedule> = BTreeMap::new();
-        if services.trashed.is_some() || services.filling.is_some() || volume.is_store() {
+        if !volume.allows(Operation::Schedule) {
             return all;
         }
         let of_pool = self.pools.get(&volume.pool).map(|pool| &pool.backup_schedules);

@@ -7,6 +7,7 @@ use weft_proto::units::format_bytes;
 use super::{Snapshot, WrappedKey, conflict};
 use crate::command::NewVolume;
 use crate::map::Volume;
+use crate::model::Operation;
 use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid};
 
 /// A clone with more bases below it is flattened unasked: each costs a read another hop.
@@ -45,8 +46,7 @@ impl ClusterMap {
     pub fn base(&self, base: &Base) -> Option<(&Volume, &Snapshot)> {
         let volume = self.volumes.get(&base.volume)?;
         let snapshot = volume.services.snapshots.get(&base.snapshot)?;
-        let exists = !matches!(volume.phase, crate::map::Phase::Deleting { .. });
-        (exists && snapshot.uuid == base.uuid).then_some((volume, snapshot))
+        (volume.allows(Operation::Maintain) && snapshot.uuid == base.uuid).then_some((volume, snapshot))
     }
 
     /// Whether a salvage or a scrub has found unreadable blocks in `volume`, or in a base or store that it reads from.

@@ -15,6 +15,7 @@ use weft_proto::id::{PoolId, VolumeId};
 use super::{Base, Services};
 use crate::invariants::Violation;
 use crate::map::Volume;
+use crate::model::{Kind, Operation};
 use crate::{ClusterMap, ClusterState};
 
 pub use commands::DedupCommand;
@@ -120,7 +121,7 @@ impl Volume {
     /// Whether the volume is a pool's store of shared blocks, and not a user's volume.
     #[must_use]
     pub fn is_store(&self) -> bool {
-        self.services.store.is_some()
+        self.services.kind() == Kind::Store
     }
 
     /// Returns the last snapshot of this store, if that snapshot is ready.
@@ -139,14 +140,21 @@ impl Volume {
 impl ClusterMap {
     /// Returns the volumes that are neither stores nor being deleted.
     pub fn user_volumes(&self) -> impl Iterator<Item = &Volume> {
-        self.existing_volumes().filter(|volume| !volume.is_store())
+        self.volumes_for(Operation::Change)
     }
 
     /// Returns the store of `pool`, if it has one.
     #[must_use]
     pub fn store_of_pool(&self, pool: PoolId) -> Option<&Volume> {
-        let stores = self.existing_volumes().filter(|volume| volume.is_store());
-        stores.filter(|store| store.pool == pool).last()
+        self.stores().filter(|store| store.pool == pool).last()
+    }
+
+    /// Returns the stores that are not being deleted.
+    #[doc(hidden)]
+    pub fn stores(&self) -> impl Iterator<Item = &Volume> {
+        self.volumes
+            .values()
+            .filter(|volume| volume.kind() == Kind::Store)
     }
 
     /// Whether `volume` takes part in the passes of its pool.
@@ -154,9 +162,8 @@ impl ClusterMap {
     pub fn may_share(&self, volume: &Volume) -> bool {
         let services = &volume.services;
         self.pools.get(&volume.pool).is_some_and(|pool| pool.dedup)
-            && !volume.is_store()
+            && services.kind().allows(Operation::Share)
             && services.key.is_none()
-            && services.filling.is_none()
             && volume.tiers.next_pool.is_none()
     }
 
@@ -164,8 +171,8 @@ impl ClusterMap {
     #[must_use]
     pub fn joined_store(&self, volume: &Volume) -> Option<&Volume> {
         let store = self.volumes.get(&volume.services.sharing.store?)?;
-        let exists = !matches!(store.phase, crate::map::Phase::Deleting { .. });
-        (exists && store.pool == volume.pool && self.may_share(volume)).then_some(store)
+        (store.allows(Operation::Maintain) && store.pool == volume.pool && self.may_share(volume))
+            .then_some(store)
     }
 
     /// Returns the volumes that have joined `store`, and do not have to leave it.

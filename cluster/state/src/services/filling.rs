@@ -8,7 +8,7 @@ use weft_proto::id::VolumeId;
 use super::{Acts, Lease, ServiceCommand, WrappedKey, conflict};
 use crate::command::NewVolume;
 use crate::events::Sender;
-use crate::map::Volume;
+use crate::model::Kind;
 use crate::{ClusterState, Command, Refusal, Reply, invalid, names};
 
 /// The progress of an unfinished volume.
@@ -75,20 +75,6 @@ impl FillCommand {
 
     pub(super) fn sender(&self) -> Option<Sender> {
         (!matches!(self, Self::Renew { .. } | Self::Resume { .. })).then_some(Sender::Operator)
-    }
-}
-
-impl Volume {
-    /// Checks that it is neither unfinished nor a store.
-    pub(crate) fn check_finished(&self) -> Result<(), Refusal> {
-        self.check_not_a_store()?;
-        self.services.filling.as_ref().map_or(Ok(()), |filling| {
-            let work = if filling.source.is_some() { "restore" } else { "import" };
-            Err(conflict(format!(
-                "volume {} is the unfinished {work} of {}; let that finish, run it again, or delete the volume",
-                self.name, filling.name
-            )))
-        })
     }
 }
 
@@ -199,7 +185,7 @@ impl ClusterState {
     fn finish_filling(&mut self, id: VolumeId, writer: u64) -> Result<Reply, Refusal> {
         if self
             .volume(id)
-            .is_ok_and(|volume| volume.services.filling.is_none())
+            .is_ok_and(|volume| volume.kind() != Kind::Unfinished)
         {
             return Ok(Reply::Unchanged);
         }

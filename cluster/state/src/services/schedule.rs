@@ -8,6 +8,7 @@ use weft_proto::id::{SnapshotId, VolumeId};
 
 use super::{NewSnapshot, ServiceCommand, Services, Snapshot, conflict};
 use crate::map::{Phase, Volume};
+use crate::model::Operation;
 use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid};
 
 pub(super) const INTERVAL_SECONDS: std::ops::RangeInclusive<u64> = 5..=366 * 86_400;
@@ -123,8 +124,7 @@ impl ClusterMap {
         let is_active = |volume: &&Volume| {
             let services = &volume.services;
             matches!(volume.phase, Phase::Serving { .. })
-                && services.trashed.is_none()
-                && services.filling.is_none()
+                && volume.allows(Operation::Schedule)
                 && services.pending_revert().is_none()
         };
         for volume in self.volumes.values().filter(is_active) {

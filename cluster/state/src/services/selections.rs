@@ -10,6 +10,7 @@ use weft_proto::id::VolumeId;
 use super::{Acts, BackupSchedule, Schedule, ServiceCommand, Services, conflict};
 use crate::invariants::Violation;
 use crate::labels::{self, LabelChanges, Labels, Selector};
+use crate::model::Operation;
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply};
 
 /// Most schedules of all selectors together. They are part of the catalog on every drive.
@@ -80,7 +81,7 @@ impl ClusterMap {
     /// Returns `services` with the schedules of snapshots that its labels select. A volume's own schedule goes first, and of
     /// the others with one interval that which keeps most.
     pub(crate) fn with_selected_schedules(&self, mut services: Services) -> Services {
-        if services.store.is_some() {
+        if !services.kind().allows(Operation::Change) {
             return services;
         }
         let mut wanted: BTreeMap<u64, u32> = BTreeMap::new();

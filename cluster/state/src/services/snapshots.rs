@@ -15,6 +15,7 @@ use weft_proto::nqn::Nqn;
 
 use super::{Hold, Services, conflict};
 use crate::map::Volume;
+use crate::model::Operation;
 use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid, names};
 
 /// Most snapshots of one volume.
@@ -203,7 +204,7 @@ impl ClusterState {
         }
         for id in new.volumes.keys() {
             let volume = if is_temporary {
-                self.check_readable(*id)?
+                self.check_ready_for(*id, Operation::Export)?
             } else {
                 self.check_usable(*id)?
             };

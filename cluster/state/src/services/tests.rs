@@ -7,6 +7,7 @@ use weft_proto::band::BandPurpose;
 
 use super::ServiceCommand as C;
 use super::*;
+use crate::map::Phase;
 use crate::Level;
 use crate::security::Role;
 use crate::tests::{Checked, geometry, new_volume};

@@ -6,7 +6,8 @@
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{PoolId, VolumeId};
 
-use super::{ServiceCommand, conflict, format_interval};
+use super::{ServiceCommand, format_interval};
+use crate::model::{Kind, Operation};
 use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid, names};
 
 const PERIOD_SECONDS_MAX: u64 = 366 * 86_400;
@@ -53,10 +54,10 @@ impl ClusterState {
 
     pub(super) fn trash(&mut self, id: VolumeId, at: u64) -> Result<Reply, Refusal> {
         let volume = self.volume(id)?;
-        if volume.services.trashed.is_some() {
+        if volume.kind() == Kind::Trashed {
             return Ok(Reply::Unchanged);
         }
-        if volume.services.filling.is_some() {
+        if !volume.allows(Operation::Trash) {
             return self.delete_volume(id);
         }
         // A reader only delays the purge.
@@ -100,12 +101,10 @@ impl ClusterState {
 
     pub(super) fn restore_from_trash(&mut self, id: VolumeId, name: String) -> Result<Reply, Refusal> {
         let volume = self.volume(id)?;
-        if volume.services.trashed.is_none() {
-            return match volume.name == name {
-                true => Ok(Reply::Unchanged),
-                false => Err(conflict(format!("volume {} is not in the trash", volume.name))),
-            };
+        if !volume.allows(Operation::Untrash) && volume.name == name {
+            return Ok(Reply::Unchanged);
         }
+        volume.check_allows(Operation::Untrash)?;
         names::check(self.map.level, "name", &name)?;
         if self.map.volume_named(&name).is_some_and(|other| other.id != id) {
             return Err(Refusal::NameTaken(name));
@@ -116,12 +115,10 @@ impl ClusterState {
     }
 
     pub(super) fn purge(&mut self, id: VolumeId) -> Result<Reply, Refusal> {
-        match self.volume(id) {
-            Ok(volume) if volume.services.trashed.is_none() => {
-                Err(conflict(format!("volume {} is not in the trash", volume.name)))
-            }
-            _ => self.delete_volume(id),
+        if let Ok(volume) = self.volume(id) {
+            volume.check_allows(Operation::Untrash)?;
         }
+        self.delete_volume(id)
     }
 }
 

@@ -9,6 +9,7 @@ use weft_proto::id::{PoolId, VolumeId};
 use super::FastPool;
 use crate::command::NewPool;
 use crate::map::Pool;
+use crate::model::Operation;
 use crate::rule::{PlacementCommand, check_shards};
 use crate::{ClusterState, Command, Refusal, Reply};
 
@@ -133,7 +134,7 @@ impl ClusterState {
         if from.pool == to {
             return self.set_geometry(id, geometry);
         }
-        volume.check_finished()?;
+        volume.check_allows(Operation::Move)?;
         self.check_geometry(geometry)?;
         self.check_size(volume.size_bytes, geometry)?;
         self.map.check_fast_parity(pool, geometry)?;

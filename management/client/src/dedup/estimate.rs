@@ -10,6 +10,7 @@ use weft_proto::grpc::admin::{BlocksRequest, ListBlocksRequest, ListedBlock};
 use weft_proto::id::VolumeId;
 use weft_proto::units::BLOCK_BYTES;
 use weft_state::Feature;
+use weft_state::model::Operation;
 
 use crate::pool::pool_named;
 use crate::{Client, Contents, ErrorKind, Result};
@@ -92,7 +93,10 @@ impl Client {
         let total_bytes: Option<u64> = plain.iter().map(|volume| data_bytes(&volume.id)).sum();
         let mut estimate = DedupEstimate {
             pool: pool.name.clone(),
-            volumes: plain.iter().filter(|volume| !volume.is_store()).count(),
+            volumes: plain
+                .iter()
+                .filter(|volume| volume.allows(Operation::Count))
+                .count(),
             encrypted_volumes: encrypted.len(),
             stored_bytes: 0,
             saving_bytes: 0,

@@ -24,6 +24,7 @@ use weft_proto::id::{SnapshotId, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange, format_bytes};
 use weft_security::Access;
 use weft_state::map::Volume;
+use weft_state::model::{Kind, Operation};
 use weft_state::security::Role;
 use weft_volume::dedup::{self, Blocks, Place, Version};
 use weft_volume::engine::{Engine, TRANSFER_BYTES_MAX};
@@ -87,7 +88,7 @@ impl DataService {
                     "volume {name} is encrypted, and shares no blocks"
                 )));
             }
-            let takes_part = volume.is_store() || volume.services.sharing.store.is_some();
+            let takes_part = volume.kind() == Kind::Store || volume.services.sharing.store.is_some();
             let blocks = shard
                 .ownership
                 .blocks(volume.id)
@@ -344,7 +345,7 @@ impl Data for DataService {
         let range = blocks(request.offset, request.data.len() as u64)?;
         let write = move |shard: &Shard, engine: Engine, volume: &Volume| {
             check_readable(&engine, volume)?;
-            if volume.is_store() {
+            if !volume.services.kind().allows(Operation::Change) {
                 return Err(Status::failed_precondition(format!(
                     "only Weft writes to {}",
                     volume.name

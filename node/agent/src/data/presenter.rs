@@ -29,6 +29,7 @@ use weft_proto::nqn::Nqn;
 use weft_proto::nvme::log::AnaState;
 use weft_proto::units::BLOCK_BYTES;
 use weft_state::map::{NODES_MAX, Owner, Phase, Volume};
+use weft_state::model::Operation;
 use weft_state::report::AgentReport;
 use weft_state::{ClusterMap, Feature};
 use weft_target::{
@@ -358,7 +359,7 @@ impl Presenter {
             self.thread.runs(volume.id)
                 && volume.presentation.includes(self.node)
                 && !map.is_witness(self.node)
-                && !matches!(volume.phase, Phase::Deleting { .. })
+                && volume.allows(Operation::Maintain)
         };
         let wanted = |id: &VolumeId| map.volumes.get(id).filter(is_wanted);
         // First, since a new volume may have the NQN of a deleted one.

@@ -8,6 +8,7 @@ use serde_json::json;
 use weft_client::ErrorKind;
 use weft_host::{Host, mounts};
 use weft_proto::nqn::Nqn;
+use weft_state::model::Operation;
 
 use super::{ConnectionArgs, is_mounted_at, mounted_elsewhere, own_nqn, persistent, resolved};
 use crate::{Result, Session};
@@ -110,7 +111,7 @@ impl Session {
             .find(|volume| Some(&volume.subnqn) == subnqn);
         let remedy = match volume {
             Some(volume) if volume.all_hosts().any(|allowed| allowed == host) => return Ok(()),
-            Some(volume) if volume.services.trashed.is_some() => {
+            Some(volume) if volume.allows(Operation::Untrash) => {
                 "restore it from the trash and mount it again, or "
             }
             Some(_) => "mount it again, or ",

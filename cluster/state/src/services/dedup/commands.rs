@@ -12,6 +12,7 @@ use super::{Obstacle, PassResult, Sharing, Store};
 use crate::command::NewVolume;
 use crate::events::Sender;
 use crate::map::{Presentation, Volume};
+use crate::model::{Kind, Operation};
 use crate::services::{Acts, Base, ServiceCommand, Snapshot, SnapshotState, conflict};
 use crate::working_set::mix;
 use crate::{ClusterState, Command, Refusal, Reply, invalid};
@@ -119,12 +120,8 @@ impl Volume {
     /// # Errors
     /// It is one.
     pub fn check_not_a_store(&self) -> Result<(), Refusal> {
-        if self.is_store() {
-            return Err(conflict(format!(
-                "{} holds the shared blocks of its pool's volumes, and only Weft changes it; it goes after \
-                 `weft pool set POOL --dedup off`",
-                self.name
-            )));
+        if self.kind() == Kind::Store {
+            return self.check_allows(Operation::Change);
         }
         Ok(())
     }
@@ -186,11 +183,6 @@ impl ClusterState {
                 Ok(self.reply_to_change(was_sound != is_sound))
             }
         }
-    }
-
-    /// Refuses a user's command if it names a store.
-    pub(crate) fn check_no_store(&self, id: VolumeId) -> Result<(), Refusal> {
-        self.volume(id).map_or(Ok(()), Volume::check_not_a_store)
     }
 
     fn store_mut(&mut self, id: VolumeId) -> Result<&mut Store, Refusal> {
@@ -384,7 +376,7 @@ impl ClusterState {
         let Some(store) = self
             .volume(id)
             .ok()
-            .filter(|store| store.is_store() && !self.is_restoring())
+            .filter(|store| store.kind() == Kind::Store && !self.is_restoring())
         else {
             return Ok(Reply::Unchanged);
         };

@@ -76,11 +76,11 @@ impl ClusterMap {
         if self.incarnations.is_empty() {
             return Vec::new();
         }
-        let stores = self.existing_volumes().filter(|volume| volume.is_store());
         let has_garbage = |store: &&Volume| {
             self.is_unused_store(store) || self.unused_store_snapshots(store).next().is_some()
         };
-        let collections = stores
+        let collections = self
+            .stores()
             .filter(has_garbage)
             .map(|store| DedupCommand::Collect { store: store.id });
         let pools = self.pools.values().filter(|pool| pool.dedup);

@@ -1,0 +1,180 @@
+//! What a volume is, and which operations each kind of volume allows.
+
+use weft_proto::id::VolumeId;
+
+use crate::map::{Phase, Volume};
+use crate::services::Services;
+use crate::{ClusterMap, ClusterState, Refusal};
+
+/// What a volume is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A user's volume.
+    User,
+    /// The target of an import or a restore that has not finished.
+    Unfinished,
+    /// A deleted volume that can be restored, or that stays for its clones.
+    Trashed,
+    /// The shared blocks of a pool's volumes.
+    Store,
+    /// A user's or an unfinished volume whose owner is stopping, after which the volume is gone.
+    Deleting,
+    /// The same for a volume in the trash or a store.
+    Purging,
+}
+
+/// What is done with a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// Showing the volume in lists of volumes.
+    List,
+    /// Counting the volume among the volumes of its pool and its cluster.
+    Count,
+    /// Showing the volume to an orchestrator, such as Kubernetes, as one that exists.
+    Provision,
+    /// Owning, healing and scrubbing the volume, and reporting its health.
+    Maintain,
+    /// Changing the volume's size, limits, labels or snapshots, writing to it through the control plane, and deleting it.
+    Change,
+    /// Renaming the volume, and moving it to another pool.
+    Move,
+    /// Attaching hosts, taking snapshots for the user, and reverting.
+    Use,
+    /// Taking the temporary snapshot of an export or a backup.
+    Export,
+    /// Selecting the volume by its labels, and running schedules of snapshots and backups.
+    Schedule,
+    /// Sharing blocks through the pool's store.
+    Share,
+    /// Moving the volume to the trash.
+    Trash,
+    /// Restoring the volume from the trash, or purging it.
+    Untrash,
+}
+
+impl Kind {
+    /// Whether a volume of this kind allows `operation`.
+    #[must_use]
+    #[rustfmt::skip]
+    pub const fn allows(self, operation: Operation) -> bool {
+        const Y: bool = true;
+        const N: bool = false;
+        let [user, unfinished, trashed, store, deleting, purging] = match operation {
+            Operation::List      => [Y, Y, N, N, Y, N],
+            Operation::Count     => [Y, Y, Y, N, Y, N],
+            Operation::Provision => [Y, Y, N, N, N, N],
+            Operation::Maintain  => [Y, Y, Y, Y, N, N],
+            Operation::Change    => [Y, Y, Y, N, N, N],
+            Operation::Move      => [Y, N, Y, N, N, N],
+            Operation::Use       => [Y, N, N, N, N, N],
+            Operation::Export    => [Y, N, Y, N, N, N],
+            Operation::Schedule  => [Y, N, N, N, N, N],
+            Operation::Share     => [Y, N, Y, N, N, N],
+            Operation::Trash     => [Y, N, N, N, N, N],
+            Operation::Untrash   => [N, N, Y, N, N, N],
+        };
+        match self {
+            Self::User => user,
+            Self::Unfinished => unfinished,
+            Self::Trashed => trashed,
+            Self::Store => store,
+            Self::Deleting => deleting,
+            Self::Purging => purging,
+        }
+    }
+}
+
+#[doc(hidden)]
+impl Services {
+    /// Returns the kind of the volume that has these services, as it was before any deletion started.
+    #[must_use]
+    pub fn kind(&self) -> Kind {
+        if self.store.is_some() {
+            Kind::Store
+        } else if self.trashed.is_some() {
+            Kind::Trashed
+        } else if self.filling.is_some() {
+            Kind::Unfinished
+        } else {
+            Kind::User
+        }
+    }
+}
+
+#[doc(hidden)]
+impl Volume {
+    /// Returns what the volume is.
+    #[must_use]
+    pub fn kind(&self) -> Kind {
+        let kind = self.services.kind();
+        match self.phase {
+            Phase::Deleting { .. } if kind.allows(Operation::List) => Kind::Deleting,
+            Phase::Deleting { .. } => Kind::Purging,
+            Phase::Unowned | Phase::Recovering { .. } | Phase::Serving { .. } => kind,
+        }
+    }
+
+    /// Whether the volume's kind allows `operation`.
+    #[must_use]
+    pub fn allows(&self, operation: Operation) -> bool {
+        self.kind().allows(operation)
+    }
+
+    /// Checks that the volume's kind allows `operation`.
+    ///
+    /// # Errors
+    /// What the volume is, and the way out.
+    pub fn check_allows(&self, operation: Operation) -> Result<(), Refusal> {
+        if self.allows(operation) {
+            return Ok(());
+        }
+        let name = &self.name;
+        Err(Refusal::Conflict(match self.kind() {
+            Kind::Deleting | Kind::Purging => return Err(Refusal::NoSuchVolume(self.id)),
+            Kind::User | Kind::Unfinished if operation == Operation::Untrash => {
+                format!("volume {name} is not in the trash")
+            }
+            Kind::User => format!("volume {name} does not allow this operation"),
+            Kind::Trashed => format!("volume {name} is in the trash; run `weft trash restore {name}` first"),
+            Kind::Store => format!(
+                "{name} holds the shared blocks of its pool's volumes, and only Weft changes it; it goes after \
+                 `weft pool set POOL --dedup off`"
+            ),
+            Kind::Unfinished => {
+                let filling = self.services.filling.as_ref();
+                let work = filling
+                    .and_then(|filling| filling.source)
+                    .map_or("import", |_| "restore");
+                format!(
+                    "volume {name} is the unfinished {work} of {}; let that finish, run it again, or delete the volume",
+                    filling.map_or(name, |filling| &filling.name)
+                )
+            }
+        }))
+    }
+}
+
+#[doc(hidden)]
+impl ClusterMap {
+    /// Returns the volumes whose kind allows `operation`.
+    pub fn volumes_for(&self, operation: Operation) -> impl Iterator<Item = &Volume> + Clone {
+        self.volumes
+            .values()
+            .filter(move |volume| volume.allows(operation))
+    }
+}
+
+impl ClusterState {
+    /// Returns the volume, if its kind allows `operation`.
+    pub(crate) fn volume_for(&self, id: VolumeId, operation: Operation) -> Result<&Volume, Refusal> {
+        let volume = self.volume(id)?;
+        volume.check_allows(operation)?;
+        Ok(volume)
+    }
+
+    /// Checks that users may change the volume. A volume that is gone passes, since a repeated deletion must succeed.
+    pub(crate) fn check_changeable(&self, id: VolumeId) -> Result<(), Refusal> {
+        self.volume(id)
+            .map_or(Ok(()), |volume| volume.check_allows(Operation::Change))
+    }
+}
