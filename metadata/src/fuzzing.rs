@@ -189,6 +189,7 @@ fn commands() -> Vec<Command> {
         compression: None,
         labels: Default::default(),
         filters: Vec::new(),
+        extra: Default::default(),
     }));
     commands.push(Command::BeginTakeover {
         node: NodeId(1),

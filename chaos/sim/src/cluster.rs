@@ -262,6 +262,7 @@ impl Cluster {
             compression: Some(self.plan.compression),
             labels: Default::default(),
             filters: Default::default(),
+            extra: Default::default(),
         }
     }
 

@@ -143,7 +143,7 @@ impl ClusterState {
                 self.count_granted(chunk.drive, size);
             }
             self.note_exposure(pool_id, &band);
-            self.update_spread(id, None, Some(&band));
+            self.note_band_change(id, None, Some(&band));
             granted.push(band);
         }
         // The next band's number is kept with the map.
@@ -340,10 +340,14 @@ impl ClusterState {
         let usage = update
             .usage
             .filter(|_| self.map.supports(Feature::SpaceAccounting));
+        let shared_before = self.shared_bytes(id);
         let layout = self.layout_mut(id);
         layout.forget_ended_without_bands();
         layout.set_usage(usage);
         layout.is_relocating = false;
+        if self.shared_bytes(id) < shared_before {
+            self.note_dropped_references(id);
+        }
         Ok(Reply::Root { version })
     }
 
@@ -364,7 +368,7 @@ impl ClusterState {
         if let Some(usage) = &mut self.layout_mut(id).usage {
             usage.held_mib -= record.raw_mib();
         }
-        self.update_spread(id, Some(&record.band), None);
+        self.note_band_change(id, Some(&record.band), None);
         self.give_up_replacements(id, |replacement| replacement.band == band);
         let size = record.band.chunk_size;
         for (column, chunk) in (0u8..).zip(&record.band.columns) {

@@ -368,6 +368,8 @@ pub enum Command {
     Host(crate::hosts::HostCommand),
     /// Takes or ends the reservation to stop nodes. Level 7.
     Stop(crate::stops::StopCommand),
+    /// A command with an operator's consent that it lowers the protection or the retention of volumes. Level 8.
+    Consented(Box<Command>),
 }
 
 /// The description of a node that is added or updated.
@@ -460,6 +462,9 @@ pub struct NewVolume {
     /// The volume's filters, each with a version. A clone also gets the filters of its source. Level 7.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub filters: Vec<weft_proto::filter::FilterSpec>,
+    /// The further settings.
+    #[serde(default, skip_serializing_if = "crate::map::is_default")]
+    pub extra: crate::settings::ExtraOptions,
 }
 
 /// The drives that placement proposes for one band.

@@ -289,6 +289,7 @@ impl Command {
             Self::Security(command) => command.sender(),
             Self::Service(command) => command.sender(),
             Self::Batch(commands) => commands.iter().filter_map(Self::sender).max(),
+            Self::Consented(command) => command.sender(),
             _ => Some(Sender::Operator),
         }
     }

@@ -9,6 +9,7 @@ mod drives;
 mod fitness;
 mod nodes;
 mod pools;
+mod protection;
 mod restricted;
 mod secrets;
 mod security;
@@ -26,6 +27,7 @@ use serde::{Deserialize, Serialize};
 use weft_proto::id::{DriveId, NodeId, PoolId, VolumeId};
 
 use crate::capacity::PoolCapacity;
+use crate::model::Protection;
 use crate::recovery::Outdated;
 use crate::redundancy::VolumeHealth;
 use crate::report::{AgentReport, HealingProgress, IoRates, Reports, TierWrites};
@@ -107,6 +109,10 @@ pub struct ClusterHealth {
     /// What de-duplication saves in each pool that has it turned on, or still has a store.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub savings: BTreeMap<PoolId, Savings>,
+    /// What each volume has achieved and has been promised. Empty without a leader, and under a leader of an older release.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub protection: BTreeMap<VolumeId, Protection>,
 }
 
 /// The health and the activity of one volume.
@@ -201,8 +207,11 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
         unix_now,
         &mut found,
     );
-    dedup::inherit(state, &mut volumes.volumes, &mut found);
-    services::inherit(map, &mut volumes.volumes, &mut found);
+    dedup::check_members(state, &mut volumes.volumes, &mut found);
+    protection::inherit(state, &mut volumes.volumes, &mut found);
+    let protection = state.protections(reports);
+    protection::count_copies(&protection, &mut volumes.volumes);
+    protection::check_gaps(map, &protection, |_| true, &mut found);
     services::check_keys(map, reports, &mut found);
     services::check_filters(map, reports, &mut found);
     services::check_schedules(map, unix_now, &mut found);
@@ -220,6 +229,7 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
     ClusterHealth {
         tiers,
         savings,
+        protection,
         clock_offsets: clocks.offsets,
         ..ClusterHealth::new(found, volumes, pools)
     }
@@ -277,6 +287,7 @@ impl ClusterHealth {
             clock_offsets: BTreeMap::new(),
             tiers: BTreeMap::new(),
             savings: BTreeMap::new(),
+            protection: BTreeMap::new(),
         }
     }
 }

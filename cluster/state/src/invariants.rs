@@ -44,6 +44,7 @@ pub fn violations(state: &ClusterState) -> Vec<Violation> {
         crate::services::selected_schedules_are_current,
         crate::admission::usage_counts_every_band,
         crate::tiers::spreads_are_current,
+        crate::model::shapes_are_current,
         crate::zones::open_chunks_are_limited,
         crate::sums::the_sums_are_current,
         crate::presentation::slots_are_unique,

@@ -16,7 +16,7 @@ use weft_proto::id::{IncarnationId, NodeId};
 use crate::command::DriveCommand;
 use crate::healing::{HealCommand, PolicySetting};
 use crate::security::SecurityCommand;
-use crate::services::ServiceCommand;
+use crate::services::{FillCommand, ServiceCommand};
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid};
 
 /// A set of commands, formats and rules that all agents of a cluster understand. Absent from stored data, it is 0.
@@ -46,8 +46,10 @@ impl Level {
     pub const SCALE: Self = Self(6);
     /// Clusters of one to five servers: pools limit the shards on each server, and two servers survive either one.
     pub const SMALL_CLUSTERS: Self = Self(7);
+    /// The cluster closes the gaps between what volumes are promised and what they have, and lowers nothing unasked.
+    pub const PROTECTION: Self = Self(8);
     /// The highest level that this release supports.
-    pub const MAX: Self = Self::SMALL_CLUSTERS;
+    pub const MAX: Self = Self::PROTECTION;
 
     /// Whether a cluster at this level may use `feature`.
     #[must_use]
@@ -240,6 +242,13 @@ features! {
         /// A salvage marks the snapshots that may have lost blocks.
         SalvagedSnapshots,
     }
+    PROTECTION {
+        /// A clone that is stronger than its base is flattened, and only a store that is as strong takes a volume's blocks.
+        /// A command that lowers a volume's protection or retention needs consent.
+        Protection,
+        /// A store records that its members have dropped shared blocks, so that a pool under pressure starts a pass.
+        StoreGarbage,
+    }
 }
 
 impl fmt::Display for Level {
@@ -261,6 +270,7 @@ impl Command {
             match command {
                 Self::Batch(commands) => pending.extend(commands),
                 Self::Record(record) => pending.push(&record.command),
+                Self::Consented(command) => pending.push(command),
                 _ => {}
             }
         }
@@ -271,6 +281,14 @@ impl Command {
     fn own_level(&self) -> Level {
         // No `_` arm: each new command has to state its level.
         match self {
+            Self::Consented(_) | Self::Service(ServiceCommand::Gap(_)) => Feature::Protection.level(),
+            Self::Service(ServiceCommand::SetExtraOptions { chosen, .. }) => chosen.level().max(Level::PROTECTION),
+            Self::CreateVolume(new) if !new.extra.is_empty() => new.extra.level(),
+            Self::Service(
+                ServiceCommand::Clone { new, .. }
+                | ServiceCommand::CreateEncrypted { new, .. }
+                | ServiceCommand::Fill(FillCommand::Begin { new, .. }),
+            ) if !new.extra.is_empty() => new.extra.level(),
             Self::Service(ServiceCommand::SetNodeFilters { .. }) => Feature::Filters.level(),
             Self::CreateVolume(new) if !new.filters.is_empty() => Feature::Filters.level(),
             Self::Service(ServiceCommand::Clone { new, .. } | ServiceCommand::CreateEncrypted { new, .. })

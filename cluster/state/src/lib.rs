@@ -15,7 +15,7 @@
 //! - [`recovery`]: noticing that the state is older than the drives, and restoring it from them;
 //! - [`security`]: who may call a secure cluster, and what each role may do;
 //! - [`hosts`], [`secrets`]: who may use a volume, and how they prove it;
-//! - `model`: what a volume is, what holds its bytes, and what it survives;
+//! - `model`: what a volume is, what holds its bytes, and what it survives; [`settings`]: what a user chooses for it;
 //! - [`services`]: snapshots, clones, limits and the trash;
 //! - [`events`]: the cluster's recent history;
 //! - [`rule`]: which drives a band may use together; [`reserve`]: the space that host writes never get;
@@ -64,6 +64,7 @@ pub mod scrub;
 pub mod secrets;
 pub mod security;
 pub mod services;
+pub mod settings;
 pub mod space;
 pub mod stops;
 pub mod subsystems;
@@ -131,6 +132,8 @@ pub struct ClusterState {
     journal: journal::Derived<journal::Journal>,
     #[serde(skip)]
     sums: journal::Derived<sums::Sums>,
+    #[serde(skip)]
+    shapes: journal::Derived<model::ShapeCounts>,
 }
 
 /// The next identifier of each kind. They are never reused, so they only grow.
@@ -225,6 +228,7 @@ impl ClusterState {
         let version = self.map.version;
         let result = self.dispatch(command);
         if self.map.version != version {
+            self.follow_topology();
             self.update_automatic_geometries();
         }
         if result.is_ok() {
@@ -243,7 +247,15 @@ impl ClusterState {
     fn dispatch(&mut self, command: Command) -> Result<Reply, Refusal> {
         self.map.require_level(command.level())?;
         self.map.require_current(&command)?;
+        if command.may_lower_protection() && self.map.supports(Feature::Protection) {
+            return self.apply_unless_lowering(command);
+        }
+        self.execute(command)
+    }
+
+    fn execute(&mut self, command: Command) -> Result<Reply, Refusal> {
         match command {
+            Command::Consented(command) => self.apply_consented(*command),
             Command::Init(cluster) => self.init(cluster),
             Command::SetSettings(settings) => self.set_settings(settings),
             Command::AddNode(new) => self.add_node(new),

@@ -118,6 +118,14 @@ impl ClusterState {
             });
         }
         self.map.check_not_a_tier(pool)?;
+        if self.map.supports(Feature::Protection)
+            && let Some(volume) = self.volume_on_drives_of(pool)
+        {
+            return Err(Refusal::Conflict(format!(
+                "the drives of pool {} still hold data of volume {}; wait with `weft rebuild watch`",
+                pool.name, volume.name
+            )));
+        }
         self.map.pools.remove(&id);
         Ok(self.reply_to_change(true))
     }

@@ -142,7 +142,7 @@ impl ClusterState {
             },
         );
         let band = record.band.clone();
-        self.update_spread(id, Some(&former), Some(&band));
+        self.note_band_change(id, Some(&former), Some(&band));
         match unsettled {
             Some(writer) => self.quarantine(old, size, writer),
             None => self.release(old, size),

@@ -226,6 +226,12 @@ pub struct VolumeReport {
     pub filter_error: Option<String>,
     /// Commands that have waited for a limit or for their share, in this epoch.
     pub delayed_commands: u64,
+    /// The offset up to which a clone has been flattened.
+    #[serde(skip_serializing_if = "crate::map::is_default")]
+    pub flattened_bytes: u64,
+    /// The last attempt to flatten the clone has failed.
+    #[serde(skip_serializing_if = "crate::map::is_default")]
+    pub is_flatten_stalled: bool,
     /// Bytes written to each tier in this epoch. Zero without a fast pool.
     #[serde(skip_serializing_if = "crate::map::is_default")]
     pub written: TierWrites,

@@ -190,6 +190,15 @@ impl ClusterMap {
 }
 
 impl Rule {
+    /// Returns this rule as it is with all drives in service that are not being drained.
+    pub(crate) fn without_outage(mut self) -> Self {
+        if let Some(shape) = &mut self.shape {
+            shape.staying = shape.kept;
+            shape.in_service = shape.kept;
+        }
+        self
+    }
+
     /// Returns the limit that owners restore for the bands of a volume of `geometry`.
     #[must_use]
     pub fn limit(&self, geometry: Geometry) -> Limit {

@@ -32,7 +32,8 @@ use weft_proto::nqn::Nqn;
 use weft_proto::nvme::reservation::table::{Notice, ReservationTable};
 
 pub use backups::{
-    BackupCommand, BackupOutcome, BackupSchedule, BackupScope, BackupStatus, RepositoryStatus, Retention,
+    BackupCommand, BackupOutcome, BackupRules, BackupSchedule, BackupScope, BackupStatus, RepositoryStatus,
+    Retention,
 };
 pub use clones::{Base, CHAIN_FLATTENED_ABOVE};
 pub(crate) use dedup::stores_are_private;
@@ -58,7 +59,8 @@ use crate::events::Sender;
 use crate::invariants::Violation;
 use crate::labels::{Labels, Selector};
 use crate::map::Volume;
-use crate::model::{Kind, Operation};
+use crate::model::{Flattening, GapCommand, Kind, Operation};
+use crate::settings::ExtraOptions;
 use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply};
 
 /// The data services of one volume.
@@ -120,6 +122,13 @@ pub struct Services {
     /// The volume's filters, from the host's side down. They never change. Level 7.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub filters: Vec<FilterSpec>,
+    /// The volume's further settings. Level 8.
+    #[serde(skip_serializing_if = "crate::map::is_default")]
+    pub extra: ExtraOptions,
+    /// Why the clone is flattened. Level 8.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "crate::map::is_default")]
+    pub flattening: Flattening,
 }
 
 impl Services {
@@ -304,6 +313,11 @@ pub enum ServiceCommand {
         name: String,
         adapter: Option<crate::adapters::ManagedAdapter>,
     },
+    /// Changes the further settings that are set in `chosen`. Level 8.
+    SetExtraOptions { volume: VolumeId, chosen: ExtraOptions },
+    /// Starts or stops the work that closes a gap in a volume's protection. The leader proposes it. Level 8.
+    #[doc(hidden)]
+    Gap(GapCommand),
 }
 
 impl From<ServiceCommand> for Command {
@@ -340,6 +354,7 @@ impl ServiceCommand {
             | Self::CancelFlatten { volume }
             | Self::SetCompression { volume, .. }
             | Self::SetQos { volume, .. }
+            | Self::SetExtraOptions { volume, .. }
             | Self::ChangeQos { volume, .. }
             | Self::Trash { volume, .. }
             | Self::Restore { volume, .. }
@@ -353,6 +368,7 @@ impl ServiceCommand {
             | Self::SetNodeFilters { .. }
             | Self::SetAdapter { .. }
             | Self::Backup(_)
+            | Self::Gap(_)
             | Self::SetPoolCompression { .. }
             | Self::SetClusterKey { .. }
             | Self::CreateEncrypted { .. } => Acts::AsAdministrator,
@@ -370,7 +386,7 @@ impl ServiceCommand {
             | Self::SetNodeFilters { .. }
             | Self::ConfirmKey { .. } => None,
             Self::CreateSnapshot(new) if new.schedule.is_some() => None,
-            Self::AbortSnapshot { .. } | Self::ConfirmFlatten { .. } => Some(Sender::Cluster),
+            Self::AbortSnapshot { .. } | Self::ConfirmFlatten { .. } | Self::Gap(_) => Some(Sender::Cluster),
             Self::Hold(command) => command.sender(),
             Self::Fill(command) => command.sender(),
             Self::Dedup(command) => command.sender(),
@@ -470,6 +486,8 @@ impl ClusterState {
             C::SetNodeFilters { node, filters } => self.set_node_filters(node, filters),
             C::SetAdapter { name, adapter } => self.set_adapter(name, adapter),
             C::Dedup(command) => self.change_dedup(command),
+            C::SetExtraOptions { volume, chosen } => self.set_extra_options(volume, &chosen),
+            C::Gap(command) => self.close_gap(command),
         }
     }
 
@@ -574,6 +592,10 @@ pub fn services_are_consistent(state: &ClusterState) -> Vec<Violation> {
         check(
             services.qos_ceiling.exceeded_by(services.qos).is_none(),
             "exceeds a limit that an administrator has set",
+        );
+        check(
+            !services.flattening.closes_gap || services.base.is_some_and(|base| base.is_flattening),
+            "closes a gap without being flattened",
         );
         check(
             services.reservations.table.is_consistent(),

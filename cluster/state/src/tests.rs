@@ -35,6 +35,7 @@ impl Checked {
         let reply = self.state.apply(command.clone());
         let mut found = violations(&self.state);
         found.extend(violations_between(&before, &self.state));
+        found.extend(crate::model::protection_is_kept(&before, &self.state, &command));
         found.extend(the_journal_has_every_change(&before, &self.state));
         if matches!(reply, Reply::Refused(_) | Reply::Unchanged) && before != self.state {
             found.push("a refusal changed the state".into());
@@ -251,9 +252,10 @@ pub(crate) fn new_volume(name: &str) -> NewVolume {
         compression: Default::default(),
         labels: Default::default(),
         filters: Default::default(),
+        extra: Default::default(),
     }
 }
 
 pub(crate) fn geometry(k: u8, m: u8) -> Geometry {
-    Geometry::new(k, m).unwrap()
+    Geometry::with_optional_parity(k, m).unwrap()
 }

@@ -74,6 +74,7 @@ impl ClusterState {
         services.labels.clone_from(&new.labels);
         crate::services::check_new_filters(&new.filters)?;
         services.filters.clone_from(&new.filters);
+        services.extra = new.extra.clone();
         let services = self.map.with_selected_schedules(services);
         self.check_geometry(geometry)?;
         self.check_size(new.size_bytes, geometry)?;
@@ -114,6 +115,7 @@ impl ClusterState {
             compression: _,
             labels: _,
             filters: _,
+            extra: _,
         } = new;
         self.will_change_volume(id);
         self.map.volumes.insert(
@@ -284,8 +286,7 @@ impl ClusterState {
         let to = self.map.pools.get(&to).ok_or(Refusal::NoSuchPool(to))?;
         self.map.check_fast_parity(to, geometry)?;
         if volume.kind() == Kind::Store {
-            self.check_store_parity(volume, geometry)?;
-            self.check_reencoding_fits(volume, geometry)?;
+            self.check_store_geometry(volume, geometry)?;
         } else if volume.tiers.next_pool.is_some() {
             self.check_size(volume.size_bytes, geometry)?;
             self.check_move_fits(volume, to, geometry)?;
@@ -296,7 +297,11 @@ impl ClusterState {
         if geometry.m > volume.geometry.m {
             self.hasten_pass(id);
         }
-        self.volume_mut(id)?.next_geometry = next;
+        let volume = self.volume_mut(id)?;
+        volume.next_geometry = next;
+        if let Some(store) = &mut volume.services.store {
+            store.survives = None;
+        }
         Ok(self.reply_to_change(true))
     }
 

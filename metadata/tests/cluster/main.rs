@@ -323,6 +323,7 @@ fn volume(pool: PoolId, name: &str) -> Command {
         compression: Default::default(),
         labels: Default::default(),
         filters: Default::default(),
+        extra: Default::default(),
     })
 }
 

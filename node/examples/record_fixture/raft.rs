@@ -186,6 +186,7 @@ impl Driver {
                     compression: Default::default(),
                     labels: Default::default(),
                     filters: Default::default(),
+                    extra: Default::default(),
                 };
                 self.propose(Command::CreateVolume(new)).await?.accepted()?;
             }

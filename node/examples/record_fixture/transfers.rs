@@ -48,6 +48,7 @@ pub(crate) fn commands(last: &Volume) -> anyhow::Result<Vec<Command>> {
             version: Some(1),
             .."heatmap:region-mib=8".parse().map_err(anyhow::Error::msg)?
         }],
+        extra: Default::default(),
     });
     let selector: Selector = "tier=gold,!test".parse().map_err(anyhow::Error::msg)?;
     let volume = VolumeId(last.id.0 + 1);

@@ -247,6 +247,7 @@ fn add_pool_with_volume(service: &Service, volume: VolumeId, class: DriveClass) 
         compression: Default::default(),
         labels: Default::default(),
         filters: Default::default(),
+        extra: Default::default(),
     }));
 }
 

@@ -166,6 +166,7 @@ impl Scene {
             compression: Default::default(),
             labels: Default::default(),
             filters: Default::default(),
+            extra: Default::default(),
         }));
         for command in commands {
             service.apply(command).unwrap();

@@ -185,6 +185,7 @@ codes! {
     DedupStalled = "dedup_stalled", "volumes and pools whose de-duplication makes no progress";
     FilterFailed = "filter_failed", "volumes that are not served, because their owner cannot run a filter";
     FilterMissing = "filter_missing", "nodes that cannot run a filter, and could not serve a volume that has it";
+    ProtectionGap = "protection_gap", "volumes whose data is not yet as their settings promise";
 }
 
 /// Collects findings, and groups them by code and severity.

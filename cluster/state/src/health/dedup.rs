@@ -11,7 +11,6 @@ use weft_proto::units::format_bytes;
 use super::VolumeStatus;
 use super::check::{Code, Findings, Severity};
 use super::pools::OVERCOMMITTED_WARNING_PERCENT;
-use super::services::depend_on;
 use crate::ClusterState;
 use crate::capacity::PoolCapacity;
 use crate::map::{Pool, Volume};
@@ -34,8 +33,8 @@ pub struct Savings {
     pub saved_bytes: u64,
 }
 
-/// Makes each volume that shares blocks as weak as its store.
-pub(super) fn inherit(
+/// Records how much each volume shares, and names the volumes that cannot copy their shared blocks back.
+pub(super) fn check_members(
     state: &ClusterState,
     volumes: &mut BTreeMap<VolumeId, VolumeStatus>,
     found: &mut Findings,
@@ -43,8 +42,7 @@ pub(super) fn inherit(
     let map = &state.map;
     for member in map.existing_volumes() {
         let sharing = &member.services.sharing;
-        let usage = state.layouts.get(&member.id).and_then(|layout| layout.usage);
-        let shared_bytes = usage.map(|usage| usage.published.shared_bytes);
+        let shared_bytes = state.shared_bytes(member.id);
         volumes
             .entry(member.id)
             .and_modify(|status| status.shared_bytes = shared_bytes.unwrap_or(0));
@@ -62,43 +60,6 @@ pub(super) fn inherit(
                 obstacle.describe(),
                 action,
             );
-        }
-        let Some(hold) = sharing.holds.first().filter(|_| shared_bytes != Some(0)) else {
-            continue;
-        };
-        let store = map.base(hold).map(|(store, _)| store);
-        if depend_on(volumes, member.id, store.map(|store| store.id)) {
-            let detail = store.map_or("its store was not recovered".to_owned(), |store| {
-                format!("needs {}", store.name)
-            });
-            let action = match store {
-                Some(_) => {
-                    "bring back the store's drives and nodes, or else salvage it; reads of shared blocks wait until then"
-                }
-                None => "its shared blocks read as errors; restore it from a backup",
-            };
-            found.add(
-                Code::StoreUnavailable,
-                Severity::Error,
-                &member.name,
-                &detail,
-                action,
-            );
-        }
-        if let Some(store) = store.filter(|store| store.scrub.has_unrepaired()) {
-            let detail = format!("may share damaged blocks of {}", store.name);
-            found.add(
-                Code::DataDamaged,
-                Severity::Error,
-                &member.name,
-                &detail,
-                STORE_DAMAGE_ACTION,
-            );
-        }
-        if let Some(store) = store.filter(|store| store.salvage.has_lost_blocks()) {
-            let detail = format!("may share blocks that {} has lost", store.name);
-            let action = "read the whole volume, and rewrite the blocks that fail from a backup";
-            found.add(Code::BlocksLost, Severity::Warning, &member.name, &detail, action);
         }
     }
 }

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use weft_proto::id::PoolId;
 
 use super::check::{Code, Findings, Severity};
-use super::{ClusterHealth, HealthStatus};
+use super::{ClusterHealth, HealthStatus, protection};
 use crate::ClusterMap;
+use crate::map::Volume;
 use crate::model::Operation;
 use crate::redundancy::VolumeHealth;
 
@@ -17,6 +18,7 @@ impl ClusterHealth {
     pub fn restrict_to(&mut self, map: &ClusterMap, pools: &BTreeSet<PoolId>) {
         let own = |id: &_| map.volumes.get(id).filter(|volume| pools.contains(&volume.pool));
         self.volumes.retain(|id, _| own(id).is_some());
+        self.protection.retain(|id, _| own(id).is_some());
         self.pools.retain(|pool, _| pools.contains(pool));
 
         let mut found = Findings::default();
@@ -35,6 +37,18 @@ impl ClusterHealth {
                 VolumeHealth::Lost => (Code::VolumeLost, Severity::Error),
             };
             found.add(code, severity, &map.volumes[id].name, "", ACTION);
+        }
+        let is_own = |volume: &Volume| pools.contains(&volume.pool);
+        protection::check_gaps(map, &self.protection, is_own, &mut found);
+        for (id, _) in self
+            .protection
+            .iter()
+            .filter(|(_, protection)| protection.is_damaged)
+        {
+            let volume = &map.volumes[id];
+            if volume.allows(Operation::Count) {
+                found.add(Code::DataDamaged, Severity::Error, &volume.name, "", ACTION);
+            }
         }
         let full = self.pools.iter().filter(|(_, capacity)| capacity.full);
         for pool in full.filter_map(|(id, _)| map.pools.get(id)) {

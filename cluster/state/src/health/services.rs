@@ -1,98 +1,15 @@
-//! The checks of clones, keys and schedules.
+//! The checks of keys, filters and schedules.
 
 use std::collections::BTreeMap;
 
-use weft_proto::id::VolumeId;
-
 use super::check::{Code, Findings, Severity};
-use super::{Tolerance, VolumeStatus};
 use crate::ClusterMap;
-use crate::map::Volume;
 use crate::model::Operation;
-use crate::redundancy::VolumeHealth;
 use crate::report::Reports;
 use crate::services::format_interval;
 
 /// A schedule may be late by its interval and this much, which covers a failover.
 const SCHEDULE_GRACE_SECONDS: u64 = 60;
-
-/// Makes `volume` as weak as a `source` that it reads from, which is `None` if a recovery has not found it. Returns whether
-/// that cannot be read.
-pub(super) fn depend_on(
-    volumes: &mut BTreeMap<VolumeId, VolumeStatus>,
-    volume: VolumeId,
-    source: Option<VolumeId>,
-) -> bool {
-    let (health, spare, may_fail) = match source.map(|source| volumes.get(&source)) {
-        Some(Some(status)) => (status.health, status.failures_to_spare, status.may_fail),
-        Some(None) => return false,
-        None => (VolumeHealth::Lost, 0, Some(Tolerance::default())),
-    };
-    let is_unreadable = health >= VolumeHealth::Unavailable;
-    if let Some(status) = volumes.get_mut(&volume) {
-        status.health = status.health.max(health);
-        status.lacks_base |= is_unreadable;
-        status.failures_to_spare = status.failures_to_spare.min(spare);
-        status.may_fail = status.may_fail.zip(may_fail).map(|(own, base)| own.least(base));
-    }
-    is_unreadable
-}
-
-/// Makes each clone as weak as the weakest of its bases, and names those that cannot read one.
-pub(super) fn inherit(
-    map: &ClusterMap,
-    volumes: &mut BTreeMap<VolumeId, VolumeStatus>,
-    found: &mut Findings,
-) {
-    // A base is older than its clones, so it has inherited its own base's health by then.
-    for clone in map.existing_volumes() {
-        check_salvaged_snapshots(map, clone, found);
-        let Some(base) = clone.services.base else { continue };
-        let source = map.base(&base).map(|(source, _)| source);
-        if depend_on(volumes, clone.id, source.map(|source| source.id)) {
-            let detail = source.map_or("its base was not recovered".to_owned(), |source| {
-                format!("needs {}", source.name)
-            });
-            let action = match source {
-                Some(_) => {
-                    "bring back the volume that it was cloned from; reads of inherited blocks wait until then"
-                }
-                None => "its inherited blocks read as errors; restore it from a backup",
-            };
-            found.add(
-                Code::BaseUnavailable,
-                Severity::Error,
-                &clone.name,
-                &detail,
-                action,
-            );
-        }
-    }
-}
-
-/// Names the snapshots of `volume` that may have lost blocks, and the one from which it may inherit some.
-fn check_salvaged_snapshots(map: &ClusterMap, volume: &Volume, found: &mut Findings) {
-    let action = "export each to find the blocks that cannot be read; in a clone, rewrite those from a backup and run \
-                  `weft volume flatten`; then delete the snapshots";
-    let snapshots = volume.services.snapshots.values();
-    for snapshot in snapshots.filter(|snapshot| snapshot.may_lack_blocks) {
-        let name = format!("{}@{}", volume.name, snapshot.name);
-        found.add(
-            Code::BlocksLost,
-            Severity::Warning,
-            &name,
-            "may have lost blocks",
-            action,
-        );
-    }
-    let mut bases = map.bases_below(volume).filter_map(|base| map.base(&base));
-    let salvaged =
-        bases.find(|(source, snapshot)| snapshot.may_lack_blocks || source.salvage.has_lost_blocks());
-    if let Some((source, snapshot)) = salvaged {
-        let detail = format!("may inherit lost blocks of {}@{}", source.name, snapshot.name);
-        found.add(Code::BlocksLost, Severity::Warning, &volume.name, &detail, action);
-    }
-}
 
 /// Names the nodes that could not unlock a volume that fails over to them.
 pub(super) fn check_keys(map: &ClusterMap, reports: &Reports, found: &mut Findings) {

@@ -291,6 +291,7 @@ fn a_volume_without_parity_is_healthy_with_nothing_to_spare() {
     for record in layout.bands.values_mut() {
         record.band.geometry = geometry;
     }
+    cluster.checked.state.shapes = Default::default();
     cluster.report();
     assert_eq!(cluster.redundancy(), (VolumeHealth::Healthy, 0));
     assert_eq!(cluster.health().status, HealthStatus::Ok);

@@ -77,7 +77,8 @@ impl DrivePolicy {
             .chain(of_owners)
             .chain(self.stalls.decide(now, map, reports))
             .chain(finish_separations(state, reports))
-            .chain(map.soundness_updates(reports))
+            .chain(state.soundness_updates(reports))
+            .chain(state.due_remedies(reports))
             .chain(self.transfers.expire_leases(now, map))
             .chain(self.transfers.assign_runners(now, map, reports))
             .chain(self.decide_by_time(now, unix_now, state, reports))
@@ -335,14 +336,14 @@ fn drain_worn_drive(state: &ClusterState) -> Option<HealCommand> {
         .drives
         .values()
         .filter(|drive| drive.errors > budget && !drive.is_leaving());
-    let drives = worn
-        .map(|drive| BTreeSet::from([drive.id]))
-        .find(|drives| state.check_drain(drives).is_ok())?;
-    Some(HealCommand::SetDraining {
-        drives,
-        draining: true,
-        by: Origin::Automatic,
-    })
+    worn.map(|drive| BTreeSet::from([drive.id]))
+        .filter(|drives| state.check_drain(drives).is_ok())
+        .map(|drives| HealCommand::SetDraining {
+            drives,
+            draining: true,
+            by: Origin::Automatic,
+        })
+        .find(|drain| map.lowered_by([&Command::Heal(drain.clone())]).is_empty())
 }
 
 /// A periodic pass takes up to half a period. Starting one every half period keeps the start of the last finished pass

@@ -46,6 +46,8 @@ pub enum Operation {
     Schedule,
     /// Sharing blocks through the pool's store.
     Share,
+    /// Flattening the volume unasked, to close a gap in its protection.
+    Flatten,
     /// Moving the volume to the trash.
     Trash,
     /// Restoring the volume from the trash, or purging it.
@@ -70,6 +72,7 @@ impl Kind {
             Operation::Export    => [Y, N, Y, N, N, N],
             Operation::Schedule  => [Y, N, N, N, N, N],
             Operation::Share     => [Y, N, Y, N, N, N],
+            Operation::Flatten   => [Y, N, N, N, N, N],
             Operation::Trash     => [Y, N, N, N, N, N],
             Operation::Untrash   => [N, N, Y, N, N, N],
         };

@@ -123,6 +123,7 @@ impl ClusterMap {
         match (role, command) {
             (Role::ReadOnly, _) => false,
             (_, Command::Batch(commands)) => commands.iter().all(|command| self.role_may(role, command)),
+            (_, Command::Consented(command)) => self.role_may(role, command),
             (Role::VolumeOperator(pools), _) => self.is_volume_command_in(pools, command),
             (Role::Administrator, _) => is_administrators(command),
         }
@@ -223,6 +224,7 @@ impl Command {
         match self {
             Self::Batch(commands) => commands.iter().all(Self::is_open_to_all),
             Self::Record(record) => record.command.is_open_to_all(),
+            Self::Consented(command) => command.is_open_to_all(),
             Self::Security(command) => {
                 matches!(
                     command,

@@ -3,6 +3,8 @@
 //! A schedule names a repository of the agents' configuration, so the state holds no location and no credential. The
 //! leader gives each repository to one node, its *runner*, which backs up, prunes and verifies.
 
+mod rules;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -16,6 +18,8 @@ use super::{HoldCommand, ServiceCommand, conflict, format_interval};
 use crate::map::Volume;
 use crate::model::Operation;
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid, names};
+
+pub use rules::BackupRules;
 
 /// Most repositories that schedules name.
 const REPOSITORIES_MAX: usize = 8;
@@ -102,6 +106,12 @@ impl BackupSchedule {
             },
             verify_every_seconds: verifications.filter(|every| *every > 0).min().unwrap_or(0),
         }
+    }
+
+    /// Whether this schedule makes and keeps at least the backups that `other` does.
+    pub(crate) fn keeps_as_much_as(self, other: Self) -> bool {
+        let both = self.covering(other);
+        both.every_seconds == self.every_seconds && both.retention == self.retention
     }
 
     /// Returns the age up to which this schedule's backups must stay when it is combined with `other`. If `other` is more
@@ -241,12 +251,21 @@ impl ClusterMap {
     /// labels deletes no backup.
     #[must_use]
     pub fn backup_schedules<'a>(&'a self, volume: &'a Volume) -> BTreeMap<&'a String, BackupSchedule> {
+        self.backup_schedules_in(volume, volume.pool)
+    }
+
+    /// Returns the schedules that would cover `volume` in `pool`.
+    pub(crate) fn backup_schedules_in<'a>(
+        &'a self,
+        volume: &'a Volume,
+        pool: PoolId,
+    ) -> BTreeMap<&'a String, BackupSchedule> {
         let services = &volume.services;
         let mut all: BTreeMap<&String, BackupSchedule> = BTreeMap::new();
         if !volume.allows(Operation::Schedule) {
             return all;
         }
-        let of_pool = self.pools.get(&volume.pool).map(|pool| &pool.backup_schedules);
+        let of_pool = self.pools.get(&pool).map(|pool| &pool.backup_schedules);
         let selected = self
             .selections_of(&services.labels)
             .map(|(_, selection)| &selection.backups);

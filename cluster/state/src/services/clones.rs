@@ -7,8 +7,8 @@ use weft_proto::units::format_bytes;
 use super::{Snapshot, WrappedKey, conflict};
 use crate::command::NewVolume;
 use crate::map::Volume;
-use crate::model::Operation;
-use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid};
+use crate::model::{Flattening, Operation};
+use crate::{ClusterMap, ClusterState, Feature, Refusal, Reply, invalid};
 
 /// A clone with more bases below it is flattened unasked: each costs a read another hop.
 pub const CHAIN_FLATTENED_ABOVE: usize = 4;
@@ -32,7 +32,7 @@ pub struct Base {
 }
 
 impl Volume {
-    fn has_unreadable_blocks(&self) -> bool {
+    pub(crate) fn has_unreadable_blocks(&self) -> bool {
         let mut snapshots = self.services.snapshots.values();
         self.salvage.has_lost_blocks()
             || self.salvage.loss.is_some() && snapshots.any(|snapshot| snapshot.may_lack_blocks)
@@ -52,12 +52,12 @@ impl ClusterMap {
     /// Whether a salvage or a scrub has found unreadable blocks in `volume`, or in a base or store that it reads from.
     #[must_use]
     pub fn may_lack_blocks(&self, volume: VolumeId) -> bool {
-        let base_of = |volume: &&Volume| self.volumes.get(&volume.services.base?.volume);
-        let mut chain = std::iter::successors(self.volumes.get(&volume), base_of).take(CHAIN_MAX + 1);
-        chain.any(|volume| {
-            let holds = volume.services.sharing.holds.iter();
-            let mut stores = holds.filter_map(|hold| self.volumes.get(&hold.volume));
-            volume.has_unreadable_blocks() || stores.any(Volume::has_unreadable_blocks)
+        self.volumes.get(&volume).is_some_and(|volume| {
+            let mut sources = self
+                .all_sources(volume)
+                .into_iter()
+                .filter_map(|source| source.volume);
+            volume.has_unreadable_blocks() || sources.any(Volume::has_unreadable_blocks)
         })
     }
 
@@ -149,14 +149,32 @@ impl ClusterState {
         Err(Refusal::NameTaken(new.name))
     }
 
+    /// An operator who stops the flattening of a clone with a gap has declined it, or the leader would start it again.
     pub(super) fn set_flattening(&mut self, id: VolumeId, is_on: bool) -> Result<Reply, Refusal> {
-        let base = self.volume_mut(id)?.services.base.as_mut();
-        let changed = base.is_some_and(|base| std::mem::replace(&mut base.is_flattening, is_on) != is_on);
-        Ok(self.reply_to_change(changed))
+        let declines =
+            !is_on && self.map.supports(Feature::Protection) && self.has_lasting_gap(self.volume(id)?);
+        let services = &mut self.volume_mut(id)?.services;
+        let Some(base) = &mut services.base else {
+            return Ok(Reply::Unchanged);
+        };
+        let mut has_changed = std::mem::replace(&mut base.is_flattening, is_on) != is_on;
+        has_changed |= std::mem::take(&mut services.flattening.closes_gap);
+        if declines || is_on {
+            let no_flatten = declines.then_some(true);
+            has_changed |= std::mem::replace(&mut services.extra.no_flatten, no_flatten) != no_flatten;
+        }
+        Ok(self.reply_to_change(has_changed))
     }
 
     pub(super) fn confirm_flatten(&mut self, id: VolumeId) -> Result<Reply, Refusal> {
-        let changed = self.volume_mut(id)?.services.base.take().is_some();
-        Ok(self.reply_to_change(changed))
+        let services = &mut self.volume_mut(id)?.services;
+        let Some(base) = services.base.take() else {
+            return Ok(Reply::Unchanged);
+        };
+        services.flattening = Flattening {
+            former_base: services.flattening.closes_gap.then_some(base.uuid),
+            ..Flattening::default()
+        };
+        Ok(self.reply_to_change(true))
     }
 }

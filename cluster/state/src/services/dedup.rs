@@ -5,6 +5,7 @@
 
 mod commands;
 mod due;
+mod protection;
 #[cfg(test)]
 mod tests;
 
@@ -15,7 +16,7 @@ use weft_proto::id::{PoolId, VolumeId};
 use super::{Base, Services};
 use crate::invariants::Violation;
 use crate::map::Volume;
-use crate::model::{Kind, Operation};
+use crate::model::{Kind, Operation, Strength};
 use crate::{ClusterMap, ClusterState};
 
 pub use commands::DedupCommand;
@@ -39,6 +40,18 @@ pub struct Store {
     /// The store's owner last reported full redundancy and no damage. Only then may volumes give up their own copies of
     /// blocks, because an owner goes on serving from its memory what the drives have lost.
     pub is_sound: bool,
+    /// What the store's bands survived when the leader last examined them. A member gives up its own copies of blocks only if
+    /// that covers the member's promise. Level 8.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub survives: Option<Strength>,
+    /// A member has dropped shared blocks since the last pass started, so a pass may free space. Level 8.
+    #[serde(skip_serializing_if = "crate::map::is_default")]
+    pub may_have_garbage: bool,
+    /// A volume has not joined because the store's bands were still too weak, so a pass is due once they are rewritten.
+    /// Level 8.
+    #[serde(skip_serializing_if = "crate::map::is_default")]
+    pub has_deferred_volumes: bool,
 }
 
 impl Store {

@@ -10,6 +10,7 @@ use weft_proto::id::VolumeId;
 
 use crate::command::NewVolume;
 use crate::map::Volume;
+use crate::model::Need;
 use crate::{ClusterMap, ClusterState, Feature, Refusal, Reply, invalid};
 
 /// A volume's key, encrypted with a cluster key.
@@ -44,9 +45,10 @@ impl ClusterMap {
     pub fn needed_keys(&self) -> BTreeMap<&str, Vec<&Volume>> {
         let mut needed: BTreeMap<&str, Vec<&Volume>> = BTreeMap::new();
         for volume in self.existing_volumes() {
-            let current = volume.services.key.iter().map(|key| &key.cluster_key);
-            for id in current.chain(&volume.services.previous_cluster_key) {
-                needed.entry(id).or_default().push(volume);
+            for need in volume.needs() {
+                if let Need::Key(id) = need {
+                    needed.entry(id).or_default().push(volume);
+                }
             }
         }
         needed

@@ -110,7 +110,7 @@ impl ClusterState {
         if keep > 0 {
             services.schedules.insert(every, Schedule { keep, last_at });
         }
-        self.select_schedules(id);
+        self.select_schedules(id, (keep > 0).then_some(every));
         Ok(self.reply_to_change(true))
     }
 }

@@ -11,7 +11,7 @@ use super::{Acts, BackupSchedule, Schedule, ServiceCommand, Services, conflict};
 use crate::invariants::Violation;
 use crate::labels::{self, LabelChanges, Labels, Selector};
 use crate::model::Operation;
-use crate::{ClusterMap, ClusterState, Command, Refusal, Reply};
+use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply};
 
 /// Most schedules of all selectors together. They are part of the catalog on every drive.
 pub const SELECTED_SCHEDULES_MAX: usize = 64;
@@ -116,6 +116,27 @@ impl ClusterMap {
     }
 }
 
+impl Services {
+    /// If another schedule has taken over an interval and keeps fewer snapshots than there are, those snapshots stay until
+    /// an operator deletes them, as they do when a schedule is removed.
+    fn release_surplus_snapshots(&mut self, before: &Self, chosen: Option<u64>) {
+        for (every, schedule) in &self.schedules {
+            let keeps_fewer = before
+                .schedules
+                .get(every)
+                .is_none_or(|old| schedule.keep < old.keep);
+            let mut taken = Vec::from_iter(
+                self.snapshots
+                    .values_mut()
+                    .filter(|one| one.schedule == Some(*every)),
+            );
+            if keeps_fewer && chosen != Some(*every) && taken.len() > schedule.keep as usize {
+                taken.iter_mut().for_each(|snapshot| snapshot.schedule = None);
+            }
+        }
+    }
+}
+
 impl ClusterState {
     pub(super) fn change_labels(&mut self, command: LabelCommand) -> Result<Reply, Refusal> {
         let has_changed = match command {
@@ -126,7 +147,7 @@ impl ClusterState {
                 keep,
             } => {
                 super::schedule::check_schedule(every_seconds, keep)?;
-                self.change_selection(selector, |selection| {
+                self.change_selection(selector, (keep > 0).then_some(every_seconds), |selection| {
                     selection.snapshots.insert(every_seconds, keep);
                     selection.snapshots.retain(|_, keep| *keep > 0);
                 })?
@@ -137,7 +158,7 @@ impl ClusterState {
                 schedule,
             } => {
                 self.check_backup_schedule(&repository, schedule)?;
-                self.change_selection(selector, |selection| {
+                self.change_selection(selector, None, |selection| {
                     selection.backups.remove(&repository);
                     selection
                         .backups
@@ -163,13 +184,15 @@ impl ClusterState {
         let services = &mut self.volume_mut(id)?.services;
         services.labels = new;
         services.former_selectors.extend(matched);
-        self.select_schedules(id);
+        self.select_schedules(id, None);
         Ok(true)
     }
 
+    /// `chosen` is the interval for which the command gives a number of snapshots to keep.
     fn change_selection(
         &mut self,
         selector: Selector,
+        chosen: Option<u64>,
         change: impl FnOnce(&mut Selection),
     ) -> Result<bool, Refusal> {
         let selections = &mut self.map.selections;
@@ -188,15 +211,18 @@ impl ClusterState {
         selections.insert(selector, new);
         selections.retain(|_, selection| selection.len() > 0);
         for id in Vec::from_iter(self.map.existing_volumes().map(|volume| volume.id)) {
-            self.select_schedules(id);
+            self.select_schedules(id, chosen);
         }
         Ok(true)
     }
 
-    /// Brings a volume's copies of selectors' schedules up to date.
-    pub(super) fn select_schedules(&mut self, id: VolumeId) {
+    /// Brings a volume's copies of selectors' schedules up to date. `chosen` is as for [`Self::change_selection`].
+    pub(super) fn select_schedules(&mut self, id: VolumeId, chosen: Option<u64>) {
         let Ok(volume) = self.volume(id) else { return };
-        let services = self.map.with_selected_schedules(volume.services.clone());
+        let mut services = self.map.with_selected_schedules(volume.services.clone());
+        if self.map.supports(Feature::Protection) {
+            services.release_surplus_snapshots(&volume.services, chosen);
+        }
         if services != volume.services
             && let Ok(volume) = self.volume_mut(id)
         {

@@ -7,8 +7,8 @@ use weft_proto::band::BandPurpose;
 
 use super::ServiceCommand as C;
 use super::*;
-use crate::map::Phase;
 use crate::Level;
+use crate::map::Phase;
 use crate::security::Role;
 use crate::tests::{Checked, geometry, new_volume};
 

@@ -179,7 +179,7 @@ fn from_level_3_on_a_node_changes_its_control_address_only_while_it_is_down() {
 #[test]
 fn each_feature_keeps_its_released_level() {
     use crate::Feature::{self, *};
-    let released: [(u32, &[Feature]); 7] = [
+    let released: [(u32, &[Feature]); 8] = [
         (1, &[Constants, EnvelopeV2]),
         (
             2,
@@ -260,6 +260,7 @@ fn each_feature_keeps_its_released_level() {
                 SalvagedSnapshots,
             ],
         ),
+        (8, &[Protection, StoreGarbage]),
     ];
     for &feature in Feature::ALL {
         let row = released.iter().find(|(_, features)| features.contains(&feature));

@@ -11,7 +11,8 @@ use crate::command::NewPool;
 use crate::map::Pool;
 use crate::model::Operation;
 use crate::rule::{PlacementCommand, check_shards};
-use crate::{ClusterState, Command, Refusal, Reply};
+use crate::settings::Derivation;
+use crate::{ClusterState, Command, Feature, Refusal, Reply};
 
 /// A change to the drives that a pool or a volume uses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -143,7 +144,14 @@ impl ClusterState {
         if (volume.pool, volume.geometry) != (to, geometry) {
             self.check_move_fits(volume, pool, geometry)?;
         }
+        let has_protection = self.map.supports(Feature::Protection);
         let volume = self.volume_mut(id)?;
+        if has_protection {
+            let services = &mut volume.services;
+            services.extra = services.extra.clone().inherited(Derivation::Move);
+            let is_way_back = origin.is_some_and(|origin| origin.pool == to);
+            services.flattening.follows_move = services.base.is_some() && !is_way_back;
+        }
         volume.next_geometry = (geometry != volume.geometry).then_some(geometry);
         volume.tiers.next_pool = (to != volume.pool).then_some(to);
         // The way back cannot be cancelled in its turn, so repeating a cancellation changes nothing.

@@ -54,7 +54,8 @@ impl BandSpread {
 
 impl ClusterState {
     /// Records that `new` has taken the place of `old` among the bands of volume `id`.
-    pub(crate) fn update_spread(&mut self, id: VolumeId, old: Option<&Band>, new: Option<&Band>) {
+    pub(crate) fn note_band_change(&mut self, id: VolumeId, old: Option<&Band>, new: Option<&Band>) {
+        self.update_shapes(id, old, new);
         if self
             .map
             .volumes
@@ -67,6 +68,7 @@ impl ClusterState {
 
     /// Records a band that a recovery has found, on whichever drives.
     pub(crate) fn note_restored_band(&mut self, band: &Band) {
+        self.update_shapes(band.volume, None, Some(band));
         if self.map.supports(Feature::Tiers) {
             self.count_change(band.volume, None, Some(band));
         }

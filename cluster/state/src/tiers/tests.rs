@@ -18,7 +18,7 @@ const FAST: PoolId = PoolId(2);
 
 impl Checked {
     /// Gives each of the three nodes a further drive.
-    fn add_drives_of(&mut self, class: DriveClass, mib: u32) {
+    pub(crate) fn add_drives_of(&mut self, class: DriveClass, mib: u32) {
         for node in 1..=3 {
             let id = self.state.next.drive;
             self.accept(Command::AddDrive(NewDrive {
@@ -36,7 +36,7 @@ impl Checked {
         (1..=3).for_each(|incarnation| self.register(IncarnationId(incarnation)));
     }
 
-    fn band_in(&mut self, volume: VolumeId, tier: Tier) -> Band {
+    pub(crate) fn band_in(&mut self, volume: VolumeId, tier: Tier) -> Band {
         let request = BandRequest {
             volume,
             epoch: self.state.map.volumes[&volume].epoch,

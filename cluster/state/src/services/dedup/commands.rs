@@ -12,7 +12,7 @@ use super::{Obstacle, PassResult, Sharing, Store};
 use crate::command::NewVolume;
 use crate::events::Sender;
 use crate::map::{Presentation, Volume};
-use crate::model::{Kind, Operation};
+use crate::model::{Kind, Operation, Promises};
 use crate::services::{Acts, Base, ServiceCommand, Snapshot, SnapshotState, conflict};
 use crate::working_set::mix;
 use crate::{ClusterState, Command, Refusal, Reply, invalid};
@@ -83,7 +83,7 @@ pub enum DedupCommand {
     },
     /// Deletes the snapshots of a store that are no longer needed, or the store itself. The leader proposes it.
     Collect { store: VolumeId },
-    /// Sets [`Store::is_sound`]. The leader proposes it.
+    /// Sets [`Store::is_sound`], and from level 8 on records what the store's bands survive. The leader proposes it.
     SetSound { store: VolumeId, is_sound: bool },
 }
 
@@ -178,14 +178,11 @@ impl ClusterState {
                 ..
             } => self.change_sharing(volume, serial, |sharing| sharing.obstacle = Some(obstacle)),
             DedupCommand::Collect { store } => self.collect_store(store),
-            DedupCommand::SetSound { store, is_sound } => {
-                let was_sound = std::mem::replace(&mut self.store_mut(store)?.is_sound, is_sound);
-                Ok(self.reply_to_change(was_sound != is_sound))
-            }
+            DedupCommand::SetSound { store, is_sound } => self.set_sound(store, is_sound),
         }
     }
 
-    fn store_mut(&mut self, id: VolumeId) -> Result<&mut Store, Refusal> {
+    pub(super) fn store_mut(&mut self, id: VolumeId) -> Result<&mut Store, Refusal> {
         let store = self.volume_mut(id)?.services.store.as_mut();
         store.ok_or_else(|| invalid("volume", "the store of a pool"))
     }
@@ -264,19 +261,30 @@ impl ClusterState {
             Some(store) => store.id,
             None => self.create_store(pool, strongest)?,
         };
-        if self.volume(id)?.next_placement().geometry.m != strongest.m {
+        if self.map.has_other_strength(self.volume(id)?, strongest) {
             // If more parity does not fit, the volumes that have it stay out. Less is refused while a volume that is leaving
             // has more.
             _ = self.set_geometry(id, strongest);
         }
         let of_store = self.volume(id)?.next_placement().geometry;
+        let strengths = self.strengths_of_store(self.volume(id)?);
+        let mut has_deferred_volumes = false;
         let mut may_join = BTreeMap::new();
         for (member, geometry, _) in &volumes {
             let is_served = |geometry| {
                 self.map
                     .takes_writes_in_an_outage(&self.map.pools[&pool], geometry)
             };
-            let is_as_safe = || geometry.m <= of_store.m && (is_served(of_store) || !is_served(*geometry));
+            let is_as_safe = || {
+                let is_promised = geometry.m <= of_store.m && (is_served(of_store) || !is_served(*geometry));
+                is_promised
+                    && strengths.is_none_or(|store| {
+                        let needed = Promises::new(&self.map).in_pool(pool, *geometry);
+                        has_deferred_volumes |=
+                            store.promised.covers(needed) && !store.achieved.covers(needed);
+                        store.achieved.covers(needed)
+                    })
+            };
             if !*may_join.entry(*geometry).or_insert_with(is_as_safe) {
                 continue;
             }
@@ -296,6 +304,8 @@ impl ClusterState {
         store.requested += 1;
         store.requested_at = at;
         store.is_due = false;
+        store.may_have_garbage = false;
+        store.has_deferred_volumes = has_deferred_volumes;
         Ok(self.reply_to_change(true))
     }
 
@@ -325,6 +335,7 @@ impl ClusterState {
             compression: None,
             labels: Default::default(),
             filters: Default::default(),
+            extra: Default::default(),
         })?;
         let store = self.volume_mut(id)?;
         store.size_bytes = STORE_BYTES;
@@ -398,32 +409,6 @@ impl ClusterState {
             .and_then(|member| member.services.sharing.store);
         if let Some(store) = store.and_then(|store| self.store_mut(store).ok()) {
             store.is_due = true;
-        }
-    }
-
-    /// Checks that a store with `geometry` is as safe as each of its members, and takes no parity from a volume that is
-    /// still copying its blocks back.
-    pub(crate) fn check_store_parity(&self, store: &Volume, geometry: Geometry) -> Result<(), Refusal> {
-        let is_narrowed = geometry.m < store.next_placement().geometry.m;
-        let holds_store = |volume: &&Volume| {
-            volume
-                .services
-                .sharing
-                .holds
-                .iter()
-                .any(|hold| hold.volume == store.id)
-        };
-        let holders = self
-            .map
-            .existing_volumes()
-            .filter(|volume| is_narrowed && holds_store(volume));
-        let mut members = self.map.members_of(store.id).chain(holders);
-        match members.find(|member| member.next_placement().geometry.m > geometry.m) {
-            Some(member) => Err(conflict(format!(
-                "{} holds blocks of volume {}, which has more parity than {geometry}; change that volume first",
-                store.name, member.name
-            ))),
-            None => Ok(()),
         }
     }
 

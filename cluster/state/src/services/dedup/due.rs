@@ -9,14 +9,15 @@ use weft_proto::space::Admission;
 use super::{DedupCommand, Store};
 use crate::health::owner_report;
 use crate::map::{Pool, Volume};
+use crate::model::Promises;
 use crate::redundancy::VolumeHealth;
 use crate::report::Reports;
-use crate::{ClusterMap, Command};
+use crate::{ClusterMap, ClusterState, Command, Feature};
 
 /// The time between two passes.
 const PERIOD_SECONDS: u64 = 6 * 3600;
 
-/// The least pause after a pass that has left work, and after one when a volume has been deleted since.
+/// The least pause after a pass that has left work, and the pause before a pass that is expected to free space.
 const RETRY_SECONDS: u64 = 300;
 const HASTENED_SECONDS: u64 = 5;
 
@@ -24,11 +25,12 @@ const HASTENED_SECONDS: u64 = 5;
 const DUTY_DIVISOR: u64 = 10;
 
 impl Store {
-    fn is_pass_due(&self, unix_now: u64) -> bool {
+    fn is_pass_due(&self, pool: &Pool, unix_now: u64) -> bool {
         let Some(last) = self.last else {
             return !self.is_running();
         };
-        let pause = if self.is_due {
+        let needs_space = pool.tight || !pool.pressure.is_none();
+        let pause = if self.is_due || self.may_have_garbage && needs_space {
             HASTENED_SECONDS
         } else if last.absent_volumes > 0 || last.lacked_room {
             RETRY_SECONDS
@@ -41,8 +43,8 @@ impl Store {
     }
 }
 
-impl ClusterMap {
-    /// Returns the commands that bring [`Store::is_sound`] in line with the owners' reports.
+impl ClusterState {
+    /// Returns the commands that bring [`Store::is_sound`] in line with the owners' reports, and the stores' strengths with their bands.
     pub(crate) fn soundness_updates(&self, reports: &Reports) -> Vec<Command> {
         let update = |volume: &Volume| {
             let store = volume.services.store.as_ref()?;
@@ -51,7 +53,8 @@ impl ClusterMap {
                 && owner_report(volume, reports).is_some_and(|(_, report)| {
                     report.leased && report.redundancy.health == VolumeHealth::Healthy
                 });
-            (is_sound != store.is_sound).then(|| {
+            let survives = self.strengths_of_store(volume).map(|store| store.achieved);
+            (is_sound != store.is_sound || survives != store.survives).then(|| {
                 DedupCommand::SetSound {
                     store: volume.id,
                     is_sound,
@@ -59,16 +62,18 @@ impl ClusterMap {
                 .into()
             })
         };
-        self.existing_volumes().filter_map(update).collect()
+        self.map.stores().filter_map(update).collect()
     }
+}
 
+impl ClusterMap {
     /// Whether `volume` has joined a store that may take further blocks of it.
     #[must_use]
     pub fn has_sound_store(&self, volume: &Volume) -> bool {
         let store = self
             .joined_store(volume)
             .and_then(|store| store.services.store.as_ref());
-        store.is_some_and(|store| store.is_sound)
+        store.is_some_and(|store| store.is_sound && self.is_strong_enough(store, volume))
     }
 
     pub(in crate::services) fn due_dedup(&self, unix_now: u64) -> Vec<DedupCommand> {
@@ -94,9 +99,9 @@ impl ClusterMap {
         collections.chain(passes).collect()
     }
 
-    /// Returns the erasure code with the most parity among the volumes that may share. A code that stops while a server is
+    /// Returns the erasure code with the most parity among the volumes that may share, and from level 8 on prefers a code that survives a server. A code that stops while a server is
     /// down would stop all members, so it counts only if a member has it already, or if there is no other.
-    pub(super) fn geometry_for_store(&self, pool: &Pool) -> Option<Geometry> {
+    pub(crate) fn geometry_for_store(&self, pool: &Pool) -> Option<Geometry> {
         let mut is_in_use = BTreeMap::<_, bool>::new();
         for volume in self.existing_volumes() {
             if volume.pool == pool.id && self.may_share(volume) {
@@ -104,10 +109,19 @@ impl ClusterMap {
                     self.joined_store(volume).is_some();
             }
         }
+        let mut promises = Promises::new(self);
         let rank = |(geometry, is_in_use): &(Geometry, bool)| {
+            let promised = promises.in_pool(pool.id, *geometry);
+            let servers = if self.supports(Feature::Protection) {
+                promised.servers
+            } else {
+                0
+            };
             (
                 *is_in_use || self.takes_writes_in_an_outage(pool, *geometry),
+                servers > 0,
                 geometry.m,
+                servers,
                 geometry.k,
             )
         };
@@ -129,7 +143,7 @@ impl ClusterMap {
             return (fits && pool.pressure.admission == Admission::Open && !pool.tight).then_some(1);
         };
         let store = store.services.store.as_ref()?;
-        (store.is_pass_due(unix_now) && volumes.next().is_some()).then_some(store.requested + 1)
+        (store.is_pass_due(pool, unix_now) && volumes.next().is_some()).then_some(store.requested + 1)
     }
 
     pub(super) fn is_unused_store(&self, store: &Volume) -> bool {

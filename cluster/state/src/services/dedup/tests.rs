@@ -192,7 +192,10 @@ fn users_cannot_change_the_store() {
         volume,
         geometry: weaker,
     });
-    assert!(refusal.to_string().contains("more parity"), "{refusal}");
+    assert!(
+        refusal.to_string().contains("which survives more failures"),
+        "{refusal}"
+    );
 }
 
 #[test]
@@ -260,7 +263,7 @@ fn a_store_is_sound_only_while_its_owner_reports_full_redundancy() {
             report.leased = true;
             report.redundancy.health = health;
         }
-        for command in cluster.state.map.soundness_updates(&[(owner.node, agent)].into()) {
+        for command in cluster.state.soundness_updates(&[(owner.node, agent)].into()) {
             cluster.accept(command);
         }
         let map = &cluster.state.map;
@@ -285,7 +288,10 @@ fn a_store_keeps_its_parity_for_a_volume_that_is_leaving() {
         volume: store,
         geometry: weft_proto::band::Geometry { k: 2, m: 0 },
     });
-    assert!(refusal.to_string().contains("more parity"), "{refusal}");
+    assert!(
+        refusal.to_string().contains("which survives more failures"),
+        "{refusal}"
+    );
 }
 
 #[test]

@@ -1,0 +1,191 @@
+//! The checks of what volumes depend on, and of the gaps in their protection.
+
+use std::collections::BTreeMap;
+
+use weft_proto::id::VolumeId;
+
+use super::check::{Code, Findings, Severity};
+use super::dedup::STORE_DAMAGE_ACTION;
+use super::{Tolerance, VolumeStatus};
+use crate::map::Volume;
+use crate::model::{Closing, Operation, Protection, Source, SourceRole};
+use crate::redundancy::VolumeHealth;
+use crate::{ClusterMap, ClusterState};
+
+/// Makes each volume as weak as the weakest of its sources, and names the volumes whose sources are unreadable or damaged.
+pub(super) fn inherit(
+    state: &ClusterState,
+    volumes: &mut BTreeMap<VolumeId, VolumeStatus>,
+    found: &mut Findings,
+) {
+    // A base is older than its clones, and a store has no source. So each source has inherited its own health by then.
+    for volume in state.map.existing_volumes() {
+        for source in state.sources(volume) {
+            if depend_on(volumes, volume.id, source) {
+                check_unreadable(volume, source, found);
+            }
+        }
+        check_damage(state, volume, found);
+    }
+}
+
+/// Makes `volume` as weak as `source`. Returns whether the source cannot be read.
+fn depend_on(volumes: &mut BTreeMap<VolumeId, VolumeStatus>, volume: VolumeId, source: Source<'_>) -> bool {
+    let lost = VolumeStatus {
+        health: VolumeHealth::Lost,
+        may_fail: Some(Tolerance::default()),
+        ..VolumeStatus::default()
+    };
+    let Some(source) = source
+        .volume
+        .map_or(Some(lost), |source| volumes.get(&source.id).copied())
+    else {
+        return false;
+    };
+    let is_unreadable = source.health >= VolumeHealth::Unavailable;
+    if let Some(status) = volumes.get_mut(&volume) {
+        status.health = status.health.max(source.health);
+        status.lacks_base |= is_unreadable;
+        status.failures_to_spare = status.failures_to_spare.min(source.failures_to_spare);
+        status.may_fail = status
+            .may_fail
+            .zip(source.may_fail)
+            .map(|(own, other)| own.least(other));
+    }
+    is_unreadable
+}
+
+fn check_unreadable(volume: &Volume, source: Source<'_>, found: &mut Findings) {
+    let (code, noun) = match source.role {
+        SourceRole::Base => (Code::BaseUnavailable, "base"),
+        SourceRole::Store => (Code::StoreUnavailable, "store"),
+    };
+    let detail = source
+        .volume
+        .map_or(format!("its {noun} was not recovered"), |source| {
+            format!("needs {}", source.name)
+        });
+    let action = match (source.role, source.volume) {
+        (SourceRole::Base, Some(_)) => {
+            "bring back the volume that it was cloned from; reads of inherited blocks wait until then"
+        }
+        (SourceRole::Base, None) => "its inherited blocks read as errors; restore it from a backup",
+        (SourceRole::Store, Some(_)) => {
+            "bring back the store's drives and nodes, or else salvage it; reads of shared blocks wait until then"
+        }
+        (SourceRole::Store, None) => "its shared blocks read as errors; restore it from a backup",
+    };
+    found.add(code, Severity::Error, &volume.name, &detail, action);
+}
+
+/// Names the snapshots of `volume` that may have lost blocks, and the first source from which it may inherit damaged or lost
+/// blocks.
+fn check_damage(state: &ClusterState, volume: &Volume, found: &mut Findings) {
+    const SNAPSHOT_ACTION: &str = "export each to find the blocks that cannot be read; in a clone, rewrite those from a \
+                                   backup and run `weft volume flatten`; then delete the snapshots";
+    let name = &volume.name;
+    let snapshots = volume.services.snapshots.values();
+    for snapshot in snapshots.filter(|snapshot| snapshot.may_lack_blocks) {
+        let subject = format!("{name}@{}", snapshot.name);
+        found.add(
+            Code::BlocksLost,
+            Severity::Warning,
+            &subject,
+            "may have lost blocks",
+            SNAPSHOT_ACTION,
+        );
+    }
+    let sources = state.all_sources(volume);
+    let sources = sources
+        .iter()
+        .filter_map(|source| Some((source.role, state.map.base(&source.snapshot)?)));
+    if let Some((role, (source, _))) = sources
+        .clone()
+        .find(|(_, (source, _))| source.scrub.has_unrepaired())
+    {
+        let (verb, action) = match role {
+            SourceRole::Base => (
+                "inherit",
+                "bring back any missing drives, or rewrite the clone's unreadable blocks from a backup and run `weft volume \
+                 flatten`",
+            ),
+            SourceRole::Store => ("share", STORE_DAMAGE_ACTION),
+        };
+        let detail = format!("may {verb} damaged blocks of {}", source.name);
+        found.add(Code::DataDamaged, Severity::Error, name, &detail, action);
+    }
+    let mut salvaged = sources
+        .filter(|(_, (source, snapshot))| snapshot.may_lack_blocks || source.salvage.has_lost_blocks());
+    match salvaged.next() {
+        Some((SourceRole::Base, (source, snapshot))) => {
+            let detail = format!("may inherit lost blocks of {}@{}", source.name, snapshot.name);
+            found.add(
+                Code::BlocksLost,
+                Severity::Warning,
+                name,
+                &detail,
+                SNAPSHOT_ACTION,
+            );
+        }
+        Some((SourceRole::Store, (store, _))) => {
+            let detail = format!("may share blocks that {} has lost", store.name);
+            let action = "read the whole volume, and rewrite the blocks that fail from a backup";
+            found.add(Code::BlocksLost, Severity::Warning, name, &detail, action);
+        }
+        None => {}
+    }
+}
+
+/// Counts the copies out of bases and stores among the data that is left to move. Owners report only their own bands.
+pub(super) fn count_copies(
+    protections: &BTreeMap<VolumeId, Protection>,
+    volumes: &mut BTreeMap<VolumeId, VolumeStatus>,
+) {
+    for (id, protection) in protections {
+        let copies = protection
+            .gaps
+            .iter()
+            .filter(|gap| gap.holder != *id && gap.closing == Closing::Copying);
+        let bytes: u64 = copies.map(|gap| gap.remaining_bytes.max(1)).sum();
+        if let Some(status) = volumes.get_mut(id) {
+            status.recovery.progress.reencode_bytes += bytes;
+        }
+    }
+}
+
+/// Names the volumes whose data is less safe than their settings say, or cannot follow a move. The messages name only
+/// the volumes that `is_visible` accepts.
+pub(super) fn check_gaps(
+    map: &ClusterMap,
+    protections: &BTreeMap<VolumeId, Protection>,
+    is_visible: impl Fn(&Volume) -> bool,
+    found: &mut Findings,
+) {
+    for volume in map.volumes_for(Operation::Provision) {
+        let Some(protection) = protections.get(&volume.id) else {
+            continue;
+        };
+        let gaps = protection
+            .gaps
+            .iter()
+            .filter(|gap| gap.is_risk(protection) || gap.is_blocked());
+        if let Some(gap) = gaps.min_by_key(|gap| gap.closing == Closing::Declined) {
+            let severity = if gap.closing == Closing::Declined {
+                Severity::Note
+            } else {
+                Severity::Warning
+            };
+            let detail = gap.describe(
+                map.volumes.get(&gap.holder).filter(|holder| is_visible(holder)),
+                protection,
+            );
+            found.add(
+                Code::ProtectionGap,
+                severity,
+                &volume.name,
+                &detail,
+                &gap.advice(volume),
+            );
+        }
+    }
+}

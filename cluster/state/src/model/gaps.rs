@@ -1,0 +1,158 @@
+//! Where a volume falls short of its promise, and what is being done about that.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use weft_proto::id::VolumeId;
+
+use super::{Kind, Protection};
+use crate::map::Volume;
+
+/// Data of a volume that is not yet as the volume's settings promise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gap {
+    /// What is wrong with the data.
+    pub cause: Cause,
+    /// The volume whose bands hold the data: the volume itself, its base, or a store.
+    pub holder: VolumeId,
+    /// What is being done.
+    pub closing: Closing,
+    /// An estimate of what is left to copy.
+    pub remaining_bytes: u64,
+}
+
+/// What is wrong with the data of a [`Gap`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Cause {
+    /// The volume's own data lies in a former pool.
+    FormerPool,
+    /// The volume's own data has a former erasure code.
+    FormerCode,
+    /// The volume's own data has too many shards in one failure domain.
+    SharedDomain,
+    /// A clone's base survives fewer failures than the clone should.
+    WeakerBase,
+    /// An encrypted clone's base is not encrypted.
+    PlainBase,
+    /// A clone was moved to another pool than that of its base.
+    BaseInOtherPool,
+    /// The store of the volume's shared blocks survives fewer failures than the volume should.
+    WeakerStore,
+    /// The volume's shared blocks lie in the store of its former pool.
+    StoreInOtherPool,
+    /// A cause of a later release.
+    #[serde(other)]
+    Other,
+}
+
+/// What is being done about a [`Gap`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Closing {
+    /// The volume's owner is copying the data.
+    Copying,
+    /// The base or the store is getting the protection itself.
+    BySource,
+    /// The pool has no room for the copies.
+    NoRoom,
+    /// The copy has started, and cannot go on.
+    Stalled,
+    /// An operator has declined the copy.
+    Declined,
+    /// The cluster's level is too low for an automatic copy.
+    NeedsUpgrade,
+    /// The copy waits for other copies, for an owner's report, or for drives that are down.
+    #[serde(other)]
+    Waiting,
+}
+
+impl Gap {
+    /// Whether the data lies in another volume that is less safe, or not encrypted. The other gaps are left by a change
+    /// that an operator has asked for, or by an outage.
+    #[must_use]
+    pub fn is_risk(&self, protection: &Protection) -> bool {
+        match self.cause {
+            Cause::FormerPool | Cause::FormerCode | Cause::SharedDomain => false,
+            Cause::BaseInOtherPool | Cause::StoreInOtherPool => false,
+            Cause::WeakerBase | Cause::WeakerStore if self.closing == Closing::BySource => {
+                protection.achieved.drives < protection.promised.drives
+            }
+            Cause::WeakerBase | Cause::WeakerStore | Cause::PlainBase | Cause::Other => true,
+        }
+    }
+
+    /// Describes the cause. `holder` is `None` if the reader may not see that volume.
+    #[must_use]
+    pub fn describe(&self, holder: Option<&Volume>, protection: &Protection) -> String {
+        let name = holder.map_or("in another pool", |holder| &holder.name);
+        let weaker = format!(
+            "so the volume survives {}, and should survive {}",
+            protection.achieved, protection.promised
+        );
+        match self.cause {
+            Cause::FormerPool => "some data is still in a former pool".to_owned(),
+            Cause::FormerCode => "some data still has a former erasure code".to_owned(),
+            Cause::SharedDomain => "some data has too many shards in one failure domain".to_owned(),
+            Cause::WeakerBase => format!("some data is read from the base {name}, {weaker}"),
+            Cause::PlainBase => format!("some data is read from the base {name}, and is not encrypted there"),
+            Cause::BaseInOtherPool => {
+                format!("some data is read from the base {name}, outside the volume's pool")
+            }
+            Cause::WeakerStore => format!("shared blocks are in the store {name}, {weaker}"),
+            Cause::StoreInOtherPool => format!("shared blocks are still in the store {name}"),
+            Cause::Other => "some data is not yet as the settings promise".to_owned(),
+        }
+    }
+
+    /// Says what is being done about this gap of `volume`, and what an operator can do.
+    #[must_use]
+    pub fn advice(&self, volume: &Volume) -> String {
+        let name = &volume.name;
+        let is_base = volume
+            .services
+            .base
+            .is_some_and(|base| base.volume == self.holder);
+        let flatten = format!("`weft volume flatten {name} --wait`");
+        match self.closing {
+            Closing::Copying if is_base => format!(
+                "Weft is copying that data; follow it with {flatten}, or decline it with `weft volume flatten {name} \
+                 --cancel`"
+            ),
+            Closing::Copying | Closing::BySource => {
+                "Weft is rewriting that data; follow it with `weft rebuild watch`".to_owned()
+            }
+            Closing::Waiting => {
+                "Weft copies that data as soon as earlier copies have ended and the drives are up".to_owned()
+            }
+            Closing::NoRoom if is_base => format!(
+                "the pool has no room for a copy; add drives (`weft drive add`) or delete data, or run {flatten} to use \
+                 the room that is kept for a rebuild"
+            ),
+            Closing::NoRoom => {
+                "the pool has no room for a copy; add drives (`weft drive add`), or delete data".to_owned()
+            }
+            Closing::Stalled if is_base => format!("the copy has stopped; {flatten} says why"),
+            Closing::Stalled => "the copy has stopped; `weft dedup status` says why".to_owned(),
+            Closing::Declined if volume.kind() == Kind::Trashed => "the volume is in the trash".to_owned(),
+            Closing::Declined => format!("the copy was declined; {flatten} makes it"),
+            Closing::NeedsUpgrade if is_base => {
+                format!(
+                    "run {flatten}, or `weft upgrade finish`, after which Weft copies that data by itself"
+                )
+            }
+            Closing::NeedsUpgrade => {
+                "run `weft dedup start`, or `weft upgrade finish`, after which Weft closes the gap by itself"
+                    .to_owned()
+            }
+        }
+    }
+
+    /// Whether the gap stays until an operator acts.
+    #[must_use]
+    pub fn is_blocked(&self) -> bool {
+        match self.closing {
+            Closing::NoRoom | Closing::Stalled | Closing::NeedsUpgrade => true,
+            Closing::Copying | Closing::BySource | Closing::Waiting | Closing::Declined => false,
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! What a volume's settings and its pool's rule promise. No outage changes a promise.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use weft_proto::band::Geometry;
+use weft_proto::id::PoolId;
+
+use crate::ClusterMap;
+use crate::map::{DomainLevel, Pool, Volume};
+use crate::redundancy::Failures;
+use crate::rule::Limit;
+
+/// How many drives, or else servers, or else racks may be lost at once without a loss of data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Strength {
+    /// Drives.
+    pub drives: u8,
+    /// Servers, each with all its drives.
+    pub servers: u8,
+    /// Racks. 0 unless the pool's failure domains are racks.
+    pub racks: u8,
+}
+
+impl Strength {
+    /// Returns what a band with `m` parity shards survives if it keeps `limit`.
+    pub(super) fn within(limit: Limit, m: u8) -> Self {
+        let domains = |level| if limit.level >= level { m / limit.shards } else { 0 };
+        Self {
+            drives: m,
+            servers: domains(DomainLevel::Node),
+            racks: domains(DomainLevel::Rack),
+        }
+    }
+
+    /// Returns the failures that both survive.
+    #[must_use]
+    pub fn least(self, other: Self) -> Self {
+        Self {
+            drives: self.drives.min(other.drives),
+            servers: self.servers.min(other.servers),
+            racks: self.racks.min(other.racks),
+        }
+    }
+
+    /// Whether this survives every failure that `other` survives.
+    #[must_use]
+    pub fn covers(self, other: Self) -> bool {
+        self.least(other) == other
+    }
+}
+
+impl fmt::Display for Strength {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.racks {
+            0 => {}
+            1 => f.write_str("1 rack, ")?,
+            racks => write!(f, "{racks} racks, ")?,
+        }
+        let Self { servers, drives, .. } = *self;
+        Failures { servers, drives }.fmt(f)
+    }
+}
+
+/// The promises under one map. Each pair of a pool and a geometry is computed once.
+pub(crate) struct Promises<'a> {
+    map: &'a ClusterMap,
+    known: BTreeMap<(PoolId, Geometry), Limits>,
+}
+
+/// What the bands of one geometry survive in one pool.
+#[derive(Clone, Copy)]
+struct Limits {
+    /// With all drives back that are not being drained.
+    promised: Strength,
+    /// Under the limit that owners restore now, which is looser while servers are out.
+    restored: Strength,
+}
+
+impl<'a> Promises<'a> {
+    pub(crate) fn new(map: &'a ClusterMap) -> Self {
+        Self {
+            map,
+            known: BTreeMap::new(),
+        }
+    }
+
+    fn limits(&mut self, pool: &Pool, geometry: Geometry) -> Limits {
+        *self.known.entry((pool.id, geometry)).or_insert_with(|| {
+            let rule = self.map.rule(pool);
+            Limits {
+                promised: Strength::within(rule.without_outage().limit(geometry), geometry.m),
+                restored: Strength::within(rule.limit(geometry), geometry.m),
+            }
+        })
+    }
+
+    /// Returns what owners make the bands of `geometry` in `pool` survive, on the drives that are not out.
+    pub(super) fn restored(&mut self, pool: &Pool, geometry: Geometry) -> Strength {
+        self.limits(pool, geometry).restored
+    }
+
+    /// Returns the promise to a volume of `geometry` in `pool`. The fast pool holds the page map, and so limits it.
+    pub(crate) fn in_pool(&mut self, pool: PoolId, geometry: Geometry) -> Strength {
+        let Some(pool) = self.map.pools.get(&pool) else {
+            return Strength::default();
+        };
+        let own = self.limits(pool, geometry).promised;
+        self.map
+            .fast_pool_of(pool)
+            .map_or(own, |fast| own.least(self.limits(fast, fast.geometry).promised))
+    }
+
+    /// Returns the promise to `volume`, from its next epoch on.
+    pub(crate) fn of(&mut self, volume: &Volume) -> Strength {
+        let next = volume.next_placement();
+        self.in_pool(next.pool, next.geometry)
+    }
+
+    /// Returns what the bands that `volume` gets in its present epoch survive.
+    pub(super) fn of_present_epoch(&mut self, volume: &Volume) -> Strength {
+        let tiers = self.map.tiers(volume);
+        let strengths = tiers.map(|(pool, geometry)| self.limits(pool, geometry).promised);
+        strengths.reduce(Strength::least).unwrap_or_default()
+    }
+}
+
+impl ClusterMap {
+    /// Returns the fast pool of `pool`, whether or not its drives are in service.
+    pub(super) fn fast_pool_of(&self, pool: &Pool) -> Option<&Pool> {
+        self.pools.get(&pool.fast_pool?.pool)
+    }
+}

@@ -1,0 +1,456 @@
+//! How the gaps in bases and stores are closed. Level 8.
+//!
+//! Owners close the gaps in their own bands by healing. A base or a store that will never be as a volume needs it takes a
+//! decision: the clone is flattened, the store gets more parity, or the member leaves the store. One plan serves the
+//! leader, which proposes its commands, and the health, which reports what each gap waits for.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use weft_proto::band::Geometry;
+use weft_proto::id::{PoolId, VolumeId};
+
+use super::promise::Promises;
+use super::{Cause, Closing, Gap, Operation, SourceRole, Strength};
+use crate::health::owner_report;
+use crate::map::{Volume, is_default};
+use crate::report::Reports;
+use crate::services::{Obstacle, ServiceCommand};
+use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply};
+
+/// Most clones of one pool that the leader flattens at once, so that each is soon safe. Guessed.
+const FLATTENINGS_MAX: usize = 4;
+
+/// Why a clone is flattened. Level 8.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Flattening {
+    /// The clone was moved to another pool, so the data that it inherits should be in that pool too.
+    #[serde(skip_serializing_if = "is_default")]
+    pub follows_move: bool,
+    /// The leader has started the flattening. It runs within the healing budget, and ends if the gap does.
+    #[serde(skip_serializing_if = "is_default")]
+    pub closes_gap: bool,
+    /// The UUID of the snapshot that the volume was a clone of, until the leader flattened it. A repeated request for the
+    /// clone is recognised by it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub former_base: Option<[u8; 16]>,
+}
+
+/// A decision of the leader about a gap. `apply` checks that the gap is as the leader saw it. Level 8.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum GapCommand {
+    /// Flattens a clone whose base will not be as the clone needs it.
+    Flatten(VolumeId),
+    /// Stops such a flattening, since the base will do after all.
+    StopFlattening(VolumeId),
+    /// Makes a member copy its blocks back from a store that cannot get the member's protection.
+    LeaveStore(VolumeId),
+}
+
+impl From<GapCommand> for Command {
+    fn from(command: GapCommand) -> Self {
+        ServiceCommand::Gap(command).into()
+    }
+}
+
+/// What all data of a volume will be like, once the work that needs no operator has ended.
+#[derive(Clone, Default)]
+struct Outlook {
+    strength: Strength,
+    is_encrypted: bool,
+    pools: BTreeSet<PoolId>,
+}
+
+/// Computes outlooks, and each base's only once.
+struct Forecaster<'a> {
+    state: &'a ClusterState,
+    promises: Promises<'a>,
+    outlooks: BTreeMap<VolumeId, Outlook>,
+}
+
+impl<'a> Forecaster<'a> {
+    fn new(state: &'a ClusterState) -> Self {
+        Self {
+            state,
+            promises: Promises::new(&state.map),
+            outlooks: BTreeMap::new(),
+        }
+    }
+
+    fn base_of(&self, clone: &Volume) -> Option<&'a Volume> {
+        Some(self.state.map.base(&clone.services.base?)?.0)
+    }
+
+    fn outlook(&mut self, volume: &Volume) -> Outlook {
+        if let Some(known) = self.outlooks.get(&volume.id) {
+            return known.clone();
+        }
+        let mut outlook = Outlook {
+            strength: self.promises.of(volume),
+            is_encrypted: volume.services.key.is_some(),
+            pools: BTreeSet::from([volume.next_placement().pool]),
+        };
+        // The entry ends the recursion if recovered metadata has a cycle of bases.
+        self.outlooks.insert(volume.id, outlook.clone());
+        let is_flattened = volume.services.base.is_some_and(|base| base.is_flattening)
+            || self.why_not_flattened(volume).is_none() && self.lasting_fault(volume).is_some();
+        if let Some(base) = self.base_of(volume).filter(|_| !is_flattened) {
+            let inherited = self.outlook(base);
+            outlook.strength = outlook.strength.least(inherited.strength);
+            outlook.is_encrypted &= inherited.is_encrypted;
+            outlook.pools.extend(inherited.pools);
+            self.outlooks.insert(volume.id, outlook.clone());
+        }
+        outlook
+    }
+
+    /// Returns what will stay wrong with the data that `clone` inherits, unless the clone is flattened.
+    fn lasting_fault(&mut self, clone: &Volume) -> Option<Cause> {
+        let base = self.outlook(self.base_of(clone)?);
+        let promised = self.promises.of(clone);
+        let map = &self.state.map;
+        map.fault_of_base(clone, promised, base.strength, base.is_encrypted, &base.pools)
+    }
+
+    fn why_not_flattened(&self, clone: &Volume) -> Option<Closing> {
+        if clone.services.extra.no_flatten == Some(true) || !clone.allows(Operation::Flatten) {
+            return Some(Closing::Declined);
+        }
+        (!self.state.map.supports(Feature::Protection)).then_some(Closing::NeedsUpgrade)
+    }
+
+    /// Returns the store that `member` has joined, if that will stay weaker than the member.
+    fn weaker_store(&mut self, member: &Volume) -> Option<&'a Volume> {
+        let store = self.state.map.joined_store(member)?;
+        (!self.promises.of(store).covers(self.promises.of(member))).then_some(store)
+    }
+}
+
+impl ClusterMap {
+    /// Returns what is wrong with a base of `clone` whose data has this strength, encryption and these pools.
+    pub(super) fn fault_of_base(
+        &self,
+        clone: &Volume,
+        promised: Strength,
+        strength: Strength,
+        is_encrypted: bool,
+        pools: &BTreeSet<PoolId>,
+    ) -> Option<Cause> {
+        let own = clone.next_placement().pool;
+        let fast = self.pools.get(&own).and_then(|pool| pool.fast_pool);
+        let is_own = |pool: &PoolId| *pool == own || fast.is_some_and(|fast| fast.pool == *pool);
+        if !strength.covers(promised) {
+            Some(Cause::WeakerBase)
+        } else if clone.services.key.is_some() && !is_encrypted {
+            Some(Cause::PlainBase)
+        } else {
+            (clone.services.flattening.follows_move && !pools.iter().all(is_own))
+                .then_some(Cause::BaseInOtherPool)
+        }
+    }
+}
+
+/// The gaps that take a decision, and the commands that are due for them.
+#[derive(Default)]
+pub(super) struct Remedies {
+    /// By the volume and the holder.
+    gaps: BTreeMap<(VolumeId, VolumeId), Gap>,
+    commands: Vec<Command>,
+}
+
+/// A copy that is due, if its pool has the room.
+struct DueCopy<'a> {
+    volume: &'a Volume,
+    gap: Gap,
+    command: GapCommand,
+}
+
+/// What the copies that have started take from one pool.
+#[derive(Default)]
+struct Claims {
+    flattenings: usize,
+    /// With parity.
+    raw_bytes: u64,
+    /// Without parity, as a quota counts.
+    data_bytes: u64,
+}
+
+impl Claims {
+    fn add(&mut self, volume: &Volume, bytes: u64) {
+        self.raw_bytes += volume.next_placement().geometry.raw_bytes(bytes);
+        self.data_bytes += bytes;
+    }
+}
+
+struct Planner<'a> {
+    state: &'a ClusterState,
+    reports: &'a Reports,
+    forecaster: Forecaster<'a>,
+    remedies: Remedies,
+    claims: BTreeMap<PoolId, Claims>,
+    due: Vec<DueCopy<'a>>,
+    /// For each store that is too weak: the geometry that it is getting, if one fits.
+    raises: BTreeMap<VolumeId, Option<Geometry>>,
+}
+
+impl Remedies {
+    pub(super) fn plan(state: &ClusterState, reports: &Reports) -> Self {
+        let mut planner = Planner {
+            state,
+            reports,
+            forecaster: Forecaster::new(state),
+            remedies: Self::default(),
+            claims: BTreeMap::new(),
+            due: Vec::new(),
+            raises: BTreeMap::new(),
+        };
+        for volume in state.map.existing_volumes() {
+            for source in state.sources(volume) {
+                match (source.role, source.volume) {
+                    (SourceRole::Base, Some(base)) => planner.plan_clone(volume, base),
+                    (SourceRole::Store, Some(store)) => planner.plan_member(volume, store),
+                    (SourceRole::Base | SourceRole::Store, None) => {}
+                }
+            }
+        }
+        planner.start_copies();
+        planner.remedies
+    }
+
+    pub(super) fn gap(&self, volume: VolumeId, holder: VolumeId) -> Option<Gap> {
+        self.gaps.get(&(volume, holder)).copied()
+    }
+
+    fn add(&mut self, volume: &Volume, gap: Gap) {
+        self.gaps.insert((volume.id, gap.holder), gap);
+    }
+}
+
+impl<'a> Planner<'a> {
+    fn claims_of(&mut self, volume: &Volume) -> &mut Claims {
+        self.claims.entry(volume.next_placement().pool).or_default()
+    }
+
+    fn plan_clone(&mut self, clone: &'a Volume, base: &Volume) {
+        let Some(snapshot) = clone.services.base else {
+            return;
+        };
+        let closes_gap = clone.services.flattening.closes_gap;
+        let fault = self.forecaster.lasting_fault(clone);
+        if fault.is_none() && !snapshot.is_flattening {
+            return;
+        }
+        let inherited_bytes = self.inherited_bytes(clone, snapshot.size_bytes);
+        let mut remaining_bytes = inherited_bytes.unwrap_or(snapshot.size_bytes);
+        let mut closing = self.forecaster.why_not_flattened(clone);
+        if snapshot.is_flattening {
+            let report = owner_report(clone, self.reports).map(|(_, report)| report);
+            let left = snapshot
+                .size_bytes
+                .saturating_sub(report.map_or(0, |report| report.flattened_bytes));
+            remaining_bytes = remaining_bytes.min(left);
+            let is_stalled = report.is_some_and(|report| report.is_flatten_stalled);
+            let claims = self.claims_of(clone);
+            claims.add(clone, remaining_bytes);
+            claims.flattenings += usize::from(closes_gap && !is_stalled);
+            if closes_gap && (fault.is_none() || closing.is_some()) {
+                self.remedies
+                    .commands
+                    .push(GapCommand::StopFlattening(clone.id).into());
+            }
+            closing = Some(if is_stalled {
+                Closing::Stalled
+            } else {
+                Closing::Copying
+            });
+        }
+        let Some(cause) = fault else { return };
+        let gap = Gap {
+            cause,
+            holder: base.id,
+            closing: closing.unwrap_or(Closing::Waiting),
+            remaining_bytes,
+        };
+        self.remedies.add(clone, gap);
+        if closing.is_none() && inherited_bytes.is_some() {
+            self.due.push(DueCopy {
+                volume: clone,
+                gap,
+                command: GapCommand::Flatten(clone.id),
+            });
+        }
+    }
+
+    /// Returns the most that flattening `clone` stores, or `None` while an owner of one of its bases has not reported.
+    fn inherited_bytes(&self, clone: &Volume, size_bytes: u64) -> Option<u64> {
+        let mut bytes = 0;
+        for source in self.state.all_sources(clone) {
+            let Some(base) = source.volume.filter(|_| source.role == SourceRole::Base) else {
+                continue;
+            };
+            let (_, report) = owner_report(base, self.reports)?;
+            bytes += if base.services.compression == clone.services.compression
+                && !clone.services.compression.is_off()
+            {
+                report.stored_bytes
+            } else {
+                report.logical_bytes.max(report.stored_bytes)
+            };
+            bytes += self.state.unshared_bytes(base);
+        }
+        Some(bytes.min(size_bytes))
+    }
+
+    fn plan_member(&mut self, member: &'a Volume, store: &'a Volume) {
+        let map = &self.state.map;
+        let mut gap = Gap {
+            cause: Cause::WeakerStore,
+            holder: store.id,
+            closing: Closing::Waiting,
+            remaining_bytes: self.state.unshared_bytes(member),
+        };
+        if map
+            .joined_store(member)
+            .is_none_or(|joined| joined.id != store.id)
+        {
+            self.claims_of(member).add(member, gap.remaining_bytes);
+            let promises = &mut self.forecaster.promises;
+            if store.pool != member.next_placement().pool {
+                gap.cause = Cause::StoreInOtherPool;
+            } else if promises.of(store).covers(promises.of(member)) {
+                return;
+            }
+            gap.closing = match member.services.sharing.obstacle {
+                None => Closing::Copying,
+                Some(Obstacle::NoRoom) => Closing::NoRoom,
+                Some(Obstacle::LostBlocks) => Closing::Stalled,
+            };
+            return self.remedies.add(member, gap);
+        }
+        if self.forecaster.weaker_store(member).is_none() {
+            return;
+        }
+        if !map.supports(Feature::Protection) {
+            // The next pass raises the store if it can.
+            if !store.services.store.as_ref().is_some_and(|store| store.is_due) {
+                gap.closing = Closing::NeedsUpgrade;
+            }
+        } else if !self.raise_helps(member, store) {
+            self.due.push(DueCopy {
+                volume: member,
+                gap,
+                command: GapCommand::LeaveStore(member.id),
+            });
+        }
+        self.remedies.add(member, gap);
+    }
+
+    /// Gives `store` the geometry that the pool's volumes need, if that fits. Returns whether `member` should wait for it.
+    fn raise_helps(&mut self, member: &Volume, store: &Volume) -> bool {
+        let state = self.state;
+        let raise = self.raises.entry(store.id).or_insert_with(|| {
+            let geometry = state.map.geometry_for_store(state.map.pools.get(&store.pool)?)?;
+            match state.check_store_geometry(store, geometry) {
+                Ok(()) if geometry != store.next_placement().geometry => {
+                    let volume = store.id;
+                    self.remedies
+                        .commands
+                        .push(Command::SetGeometry { volume, geometry });
+                }
+                // Drives that are down are no reason to copy.
+                Ok(()) | Err(Refusal::TooFewDomains { .. }) => {}
+                Err(_) => return None,
+            }
+            Some(geometry)
+        });
+        let Some(geometry) = raise else { return false };
+        let promises = &mut self.forecaster.promises;
+        promises
+            .in_pool(store.pool, *geometry)
+            .covers(promises.of(member))
+    }
+
+    /// Starts the copies that fit beside those that have started. They leave the room for a rebuild free.
+    fn start_copies(&mut self) {
+        let mut rooms = BTreeMap::new();
+        for DueCopy { volume, gap, command } in std::mem::take(&mut self.due) {
+            let next = volume.next_placement();
+            let room = rooms.entry(next.pool).or_insert_with(|| self.room_in(next.pool));
+            let Some((geometry, room_bytes)) = *room else {
+                continue;
+            };
+            let claims = self.claims.entry(next.pool).or_default();
+            let fits = claims.data_bytes + gap.remaining_bytes <= room_bytes
+                && claims.raw_bytes + next.geometry.raw_bytes(gap.remaining_bytes)
+                    <= geometry.raw_bytes(room_bytes);
+            let is_flattening = matches!(command, GapCommand::Flatten(_));
+            if !fits {
+                let closing = Closing::NoRoom;
+                self.remedies.add(volume, Gap { closing, ..gap });
+            } else if !is_flattening || claims.flattenings < FLATTENINGS_MAX {
+                claims.add(volume, gap.remaining_bytes);
+                claims.flattenings += usize::from(is_flattening);
+                self.remedies.commands.push(command.into());
+            }
+        }
+    }
+
+    /// Returns the data that copies may add to a pool, and the geometry that the figure assumes. `None` while too few of
+    /// the pool's drives are in service to tell.
+    fn room_in(&self, pool: PoolId) -> Option<(Geometry, u64)> {
+        let capacity = self
+            .state
+            .pool_capacity(self.state.map.pools.get(&pool)?, self.reports);
+        let before_rebuild = capacity
+            .rebuildable_bytes
+            .map_or(u64::MAX, |bytes| bytes.saturating_sub(capacity.stored_bytes));
+        Some((
+            capacity.geometry,
+            capacity.free_for_copies_bytes?.min(before_rebuild),
+        ))
+    }
+}
+
+impl ClusterState {
+    /// Returns the commands that close gaps. A command that does not take effect is returned again by the next call.
+    pub(crate) fn due_remedies(&self, reports: &Reports) -> Vec<Command> {
+        if !self.map.supports(Feature::Protection) || self.is_restoring() {
+            return Vec::new();
+        }
+        Remedies::plan(self, reports).commands
+    }
+
+    /// Whether the leader would flatten `clone`, unless an operator declines that.
+    pub(crate) fn has_lasting_gap(&self, clone: &Volume) -> bool {
+        Forecaster::new(self).lasting_fault(clone).is_some()
+    }
+
+    pub(crate) fn close_gap(&mut self, command: GapCommand) -> Result<Reply, Refusal> {
+        let (GapCommand::Flatten(id) | GapCommand::StopFlattening(id) | GapCommand::LeaveStore(id)) = command;
+        let volume = self.volume(id)?;
+        let mut forecaster = Forecaster::new(self);
+        let needs_flattening =
+            forecaster.why_not_flattened(volume).is_none() && forecaster.lasting_fault(volume).is_some();
+        let is_due = match command {
+            GapCommand::Flatten(_) => {
+                needs_flattening && volume.services.base.is_some_and(|base| !base.is_flattening)
+            }
+            GapCommand::StopFlattening(_) => !needs_flattening && volume.services.flattening.closes_gap,
+            GapCommand::LeaveStore(_) => forecaster.weaker_store(volume).is_some(),
+        };
+        if !is_due {
+            return Ok(Reply::Unchanged);
+        }
+        let services = &mut self.volume_mut(id)?.services;
+        match (command, &mut services.base) {
+            (GapCommand::LeaveStore(_), _) => services.sharing.store = None,
+            (GapCommand::Flatten(_) | GapCommand::StopFlattening(_), Some(base)) => {
+                base.is_flattening = needs_flattening;
+                services.flattening.closes_gap = needs_flattening;
+            }
+            (GapCommand::Flatten(_) | GapCommand::StopFlattening(_), None) => {}
+        }
+        Ok(self.reply_to_change(true))
+    }
+}

@@ -1,0 +1,215 @@
+//! Clones that are stronger than their bases.
+
+use super::*;
+
+fn weak_base(level: Level) -> (Checked, VolumeId, VolumeId) {
+    let mut cluster = cluster(level);
+    let base = cluster.served("base", geometry(2, 0));
+    let clone = cluster.clone_as(base, described("clone", geometry(2, 1)), None);
+    (cluster, base, clone)
+}
+
+fn confirm_flatten(cluster: &mut Checked, volume: VolumeId) {
+    let epoch = cluster.state.map.volumes[&volume].epoch;
+    cluster.accept(ServiceCommand::ConfirmFlatten { volume, epoch }.into());
+}
+
+#[test]
+fn a_clone_with_more_parity_than_its_base_is_flattened() {
+    let (mut cluster, _, clone) = weak_base(Level::MAX);
+    assert_eq!(cluster.verdict(clone).achieved, strength(0));
+    let (severity, message) = cluster.finding(Code::ProtectionGap).unwrap();
+    assert!(
+        severity == Severity::Warning && message.contains("the base base"),
+        "{message}"
+    );
+    assert!(
+        cluster.state.due_remedies(&Reports::new()).is_empty(),
+        "the size is unknown"
+    );
+
+    assert_eq!([cluster.lead(), cluster.lead()], [1, 0]);
+    assert_eq!(cluster.gaps(clone), [(Cause::WeakerBase, Closing::Copying)]);
+    confirm_flatten(&mut cluster, clone);
+    assert_eq!(cluster.verdict(clone).achieved, strength(1));
+    assert_eq!(cluster.finding(Code::ProtectionGap), None);
+}
+
+#[test]
+fn an_encrypted_clone_of_a_plain_base_is_flattened() {
+    let mut cluster = cluster(Level::MAX);
+    let base = cluster.served("base", geometry(2, 1));
+    let key = WrappedKey {
+        cluster_key: "0123456789abcdef".into(),
+        wrapped: "x".into(),
+    };
+    let clone = cluster.clone_as(base, new_volume("clone"), Some(key));
+    assert!(!cluster.verdict(clone).is_encrypted);
+    cluster.lead();
+    assert_eq!(cluster.gaps(clone), [(Cause::PlainBase, Closing::Copying)]);
+    confirm_flatten(&mut cluster, clone);
+    assert!(cluster.verdict(clone).is_encrypted);
+}
+
+#[test]
+fn below_level_8_a_gap_is_reported_and_not_closed() {
+    let (mut cluster, _, clone) = weak_base(Level::SMALL_CLUSTERS);
+    assert_eq!(cluster.lead(), 0);
+    assert_eq!(cluster.gaps(clone), [(Cause::WeakerBase, Closing::NeedsUpgrade)]);
+    cluster.accept(ServiceCommand::CancelFlatten { volume: clone }.into());
+    assert!(cluster.state.map.volumes[&clone].services.extra.is_empty());
+    cluster.state.map.level = Level::MAX;
+    assert_eq!(cluster.lead(), 1);
+}
+
+#[test]
+fn a_cancelled_flattening_does_not_start_again() {
+    let (mut cluster, _, volume) = weak_base(Level::MAX);
+    cluster.lead();
+    cluster.accept(ServiceCommand::CancelFlatten { volume }.into());
+    assert_eq!(cluster.lead(), 0);
+    assert_eq!(
+        cluster.accept(GapCommand::Flatten(volume).into()),
+        Reply::Unchanged
+    );
+    assert_eq!(cluster.verdict(volume).open_gaps().count(), 0);
+    assert_eq!(cluster.finding(Code::ProtectionGap).unwrap().0, Severity::Note);
+    cluster.accept(ServiceCommand::Flatten { volume }.into());
+    assert_eq!(cluster.gaps(volume), [(Cause::WeakerBase, Closing::Copying)]);
+}
+
+#[test]
+fn a_base_that_gets_the_parity_ends_the_flattening() {
+    let (mut cluster, base, clone) = weak_base(Level::MAX);
+    cluster.lead();
+    cluster.accept(Command::SetGeometry {
+        volume: base,
+        geometry: geometry(2, 1),
+    });
+    cluster.lead();
+    assert!(!cluster.is_flattening(clone));
+    assert_eq!(cluster.gaps(clone), [(Cause::WeakerBase, Closing::BySource)]);
+    cluster.next_epoch(base);
+    cluster.publish(base, 0);
+    assert_eq!(cluster.gaps(clone), []);
+}
+
+#[test]
+fn only_the_first_strong_clone_of_a_chain_is_flattened() {
+    let (mut cluster, _, first) = weak_base(Level::MAX);
+    let second = cluster.clone_as(first, described("second", geometry(2, 1)), None);
+    assert_eq!(cluster.lead(), 1);
+    assert_eq!(cluster.gaps(second), [(Cause::WeakerBase, Closing::BySource)]);
+
+    cluster.accept(ServiceCommand::Trash { volume: first, at: 0 }.into());
+    assert_eq!([cluster.lead(), cluster.lead()], [1, 1]);
+    assert_eq!(
+        [first, second].map(|clone| cluster.is_flattening(clone)),
+        [false, true]
+    );
+}
+
+#[test]
+fn flattenings_start_only_as_far_as_they_fit_and_a_few_at_a_time() {
+    let mut cluster = cluster(Level::MAX);
+    let large = |name: &str, m| NewVolume {
+        size_bytes: 1 << 40,
+        ..described(name, geometry(2, m))
+    };
+    let base = cluster.created(Command::CreateVolume(large("base", 0)));
+    let clones = ["a", "b", "c", "d", "e"].map(|name| cluster.clone_as(base, large(name, 1), None));
+    let mut due = |bytes| {
+        let mut reports = cluster.reports_of(0);
+        reports
+            .get_mut(&NodeId(1))
+            .unwrap()
+            .volumes
+            .get_mut(&base)
+            .unwrap()
+            .logical_bytes = bytes;
+        let closing = cluster.state.protections(&reports)[&clones[4]].gaps[0].closing;
+        let commands = cluster.state.due_remedies(&reports);
+        commands
+            .iter()
+            .for_each(|command| _ = cluster.accept(command.clone()));
+        (commands.len(), closing)
+    };
+    assert_eq!(due(4096 * MIB), (0, Closing::NoRoom));
+    assert_eq!(due(1500 * MIB), (1, Closing::NoRoom));
+    assert_eq!(
+        due(1500 * MIB),
+        (0, Closing::NoRoom),
+        "the first copy has claimed the room"
+    );
+    assert_eq!(due(MIB), (3, Closing::Waiting));
+}
+
+#[test]
+fn a_clone_takes_its_inherited_data_along_only_when_it_is_moved() {
+    let mut cluster = cluster(Level::MAX);
+    let pool = cluster.other_pool("other", geometry(2, 1), DomainLevel::Node, DriveClass::Tlc);
+    let base = cluster.served("base", geometry(2, 1));
+    let created_there = cluster.clone_as(
+        base,
+        NewVolume {
+            pool,
+            ..new_volume("there")
+        },
+        None,
+    );
+    assert_eq!(cluster.verdict(created_there).pools, [POOL, pool].into());
+    let volume = cluster.clone_as(base, new_volume("moved"), None);
+    assert_eq!(cluster.lead(), 0);
+
+    cluster.accept(moved(volume, pool));
+    assert_eq!(cluster.lead(), 1);
+    assert_eq!(
+        cluster.gaps(volume)[1],
+        (Cause::BaseInOtherPool, Closing::Copying)
+    );
+    cluster.accept(TierCommand::CancelMove { volume }.into());
+    cluster.lead();
+    assert!(!cluster.is_flattening(volume));
+}
+
+#[test]
+fn an_outage_is_no_gap() {
+    let mut cluster = cluster(Level::MAX);
+    let pool = cluster.other_pool("drives", geometry(2, 2), DomainLevel::Drive, DriveClass::Tlc);
+    cluster.add_drives_of(DriveClass::Tlc, 1024);
+    let base = cluster.created(Command::CreateVolume(NewVolume {
+        pool,
+        ..new_volume("base")
+    }));
+    let clone = cluster.clone_as(base, described("clone", geometry(1, 2)), None);
+    cluster.accept(Command::Heal(crate::healing::HealCommand::SetOut {
+        drives: [4, 5].map(weft_proto::id::DriveId).into(),
+        out: true,
+        by: crate::map::Origin::Automatic,
+    }));
+    assert_eq!((cluster.lead(), cluster.gaps(clone)), (0, vec![]));
+}
+
+#[test]
+fn a_volume_operator_learns_of_a_gap_without_the_hidden_name() {
+    let mut cluster = cluster(Level::MAX);
+    let pool = cluster.other_pool("tenant", geometry(2, 1), DomainLevel::Node, DriveClass::Tlc);
+    let base = cluster.served("golden", geometry(2, 0));
+    let clone = cluster.clone_as(
+        base,
+        NewVolume {
+            pool,
+            ..new_volume("vm")
+        },
+        None,
+    );
+    let mut health = health::assess(&cluster.state, &cluster.reports_of(MIB), &RaftView::default(), 0);
+    health.restrict_to(&cluster.state.map, &[pool].into());
+    assert_eq!(Vec::from_iter(health.protection.keys()), [&clone]);
+    assert!(!health.protection[&clone].lacks_source);
+    let text = format!("{:?}", health.checks);
+    assert!(
+        text.contains("protection_gap") && !text.contains("golden"),
+        "{text}"
+    );
+}

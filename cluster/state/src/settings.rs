@@ -1,0 +1,282 @@
+//! The settings of a volume as one record: what a user may choose, what is valid, and what a copy inherits.
+//!
+//! The command line, REST and the CSI driver fill a [`VolumeOptions`]. Raft's commands, the cluster map, backups and the
+//! client's structs were released with one field for each setting, and keep those fields. Every later setting is a field of
+//! [`ExtraOptions`], which all of them carry whole.
+
+#[cfg(test)]
+mod tests;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use weft_proto::band::{DATA_SHARDS_MAX, Geometry, PARITY_SHARDS_MAX};
+use weft_proto::compression::Compression;
+use weft_proto::filter::FilterSpec;
+use weft_proto::id::VolumeId;
+use weft_proto::units::MIB;
+
+use crate::labels::{self, Labels};
+use crate::map::Volume;
+use crate::{ClusterMap, ClusterState, Feature, Level, Refusal, Reply};
+
+/// The settings that a user may choose for a volume. A setting that is not set comes from the volume's source, such as a
+/// snapshot, an image or a backup, or else from its pool.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct VolumeOptions {
+    /// The volume's size, a multiple of 1 MiB.
+    pub size_bytes: Option<u64>,
+    /// The name of the volume's pool.
+    pub pool: Option<String>,
+    /// The volume's erasure code.
+    pub geometry: Option<Geometry>,
+    /// Whether `geometry` may be `K+0`.
+    pub no_redundancy: bool,
+    /// The logical block size that hosts see: 512 or 4096.
+    pub block_bytes: Option<u32>,
+    /// Whether the volume is encrypted even if its source is not.
+    pub encrypt: bool,
+    /// The volume's compression.
+    pub compression: Option<Compression>,
+    /// Labels to add to those that the volume inherits.
+    pub labels: Labels,
+    /// Filters to add above the source's filters.
+    pub filters: Vec<FilterSpec>,
+    /// The further settings.
+    pub extra: ExtraOptions,
+}
+
+/// The settings of a volume that have no field of their own in other structs. `None` leaves a setting as it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ExtraOptions {
+    /// Whether a clone keeps reading from a base that is less protected than the clone, or is in the pool that the clone was
+    /// moved from. Otherwise Weft flattens such a clone. Level 8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub no_flatten: Option<bool>,
+}
+
+/// How a volume gets its first settings from another volume.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Derivation {
+    /// The volume is a clone of the other volume's snapshot.
+    Clone,
+    /// The volume is restored from the other volume's backup.
+    Restore,
+    /// The volume is the other volume after a move to another pool.
+    Move,
+}
+
+impl Derivation {
+    /// Returns `value` if this derivation is among those that `keep` the setting.
+    fn pass<T: Default>(self, value: T, keep: &[Self]) -> T {
+        if keep.contains(&self) { value } else { T::default() }
+    }
+}
+
+/// A setting that is invalid in any cluster.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InvalidSetting {
+    /// The setting, its value, and the valid values.
+    pub message: String,
+    /// The way out, in terms of the command line.
+    pub hint: Option<&'static str>,
+}
+
+impl From<String> for InvalidSetting {
+    fn from(message: String) -> Self {
+        Self { message, hint: None }
+    }
+}
+
+#[doc(hidden)]
+impl ExtraOptions {
+    /// The names under which [`Self::set`] takes the settings.
+    pub const PARAMETERS: &[&str] = &["noFlatten"];
+
+    /// Sets a setting from the text of a parameter, such as one of a StorageClass. `None` if no setting has this name.
+    pub fn set(&mut self, parameter: &str, value: &str) -> Option<Result<(), String>> {
+        let switch = || {
+            let parsed = value.to_ascii_lowercase().parse().map(Some);
+            parsed.map_err(|_| format!("`{value}` is not true or false"))
+        };
+        Some(match parameter {
+            "noFlatten" => switch().map(|value| self.no_flatten = value),
+            _ => return None,
+        })
+    }
+
+    /// Returns the level that a cluster needs to store these settings.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        let Self { no_flatten } = self;
+        let features = [no_flatten.map(|_| Feature::Protection)];
+        let levels = features.into_iter().flatten().map(Feature::level);
+        levels.max().unwrap_or_default()
+    }
+
+    /// Overrides the settings that are set in `chosen`.
+    pub fn overlay(&mut self, chosen: &Self) {
+        let Self { no_flatten } = *chosen;
+        self.no_flatten = no_flatten.or(self.no_flatten);
+    }
+
+    /// Returns the settings that a derived volume starts with.
+    #[must_use]
+    pub fn inherited(self, how: Derivation) -> Self {
+        Self {
+            no_flatten: how.pass(self.no_flatten, &[Derivation::Move]),
+        }
+    }
+
+    /// Whether no setting is set.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+#[doc(hidden)]
+impl VolumeOptions {
+    /// Returns the settings that `volume` has, from its next epoch on.
+    #[must_use]
+    pub fn of(map: &ClusterMap, volume: &Volume) -> Self {
+        let next = volume.next_placement();
+        let services = &volume.services;
+        Self {
+            size_bytes: Some(volume.size_bytes),
+            pool: Some(
+                map.pools
+                    .get(&next.pool)
+                    .map_or(next.pool.to_string(), |pool| pool.name.clone()),
+            ),
+            geometry: Some(next.geometry),
+            no_redundancy: next.geometry.m == 0,
+            block_bytes: Some(volume.block_bytes),
+            encrypt: services.key.is_some(),
+            compression: Some(services.compression),
+            labels: services.labels.clone(),
+            filters: services.filters.clone(),
+            extra: services.extra.clone(),
+        }
+    }
+
+    /// Returns the settings that a derived volume starts with. The others come from the user, or from the pool.
+    #[must_use]
+    pub fn inherited(self, how: Derivation) -> Self {
+        use Derivation::{Clone, Move, Restore};
+        Self {
+            size_bytes: how.pass(self.size_bytes, &[Clone, Restore, Move]),
+            // A backup may come from another cluster, with other pools and other servers.
+            pool: how.pass(self.pool, &[Clone]),
+            geometry: how.pass(self.geometry, &[Clone]),
+            no_redundancy: how.pass(self.no_redundancy, &[Clone]),
+            block_bytes: how.pass(self.block_bytes, &[Clone, Restore, Move]),
+            encrypt: how.pass(self.encrypt, &[Clone, Restore, Move]),
+            compression: how.pass(self.compression, &[Clone, Restore, Move]),
+            // A restored volume takes the place of the original, with its schedules. A clone has another purpose.
+            labels: how.pass(self.labels, &[Restore, Move]),
+            filters: how.pass(self.filters, &[Clone, Restore, Move]),
+            extra: self.extra.inherited(how),
+        }
+    }
+
+    /// Overrides the settings that are set in `chosen`. Labels and filters are added, and another pool brings its own
+    /// erasure code.
+    pub fn overlay(&mut self, chosen: &Self) {
+        let Self {
+            size_bytes,
+            pool,
+            geometry,
+            no_redundancy,
+            block_bytes,
+            encrypt,
+            compression,
+            labels,
+            filters,
+            extra,
+        } = chosen;
+        let has_other_pool = pool.is_some() && *pool != self.pool;
+        if has_other_pool {
+            self.pool.clone_from(pool);
+        }
+        if has_other_pool || geometry.is_some() {
+            self.geometry = *geometry;
+            self.no_redundancy = *no_redundancy && geometry.is_some();
+        }
+        self.size_bytes = size_bytes.or(self.size_bytes);
+        self.block_bytes = block_bytes.or(self.block_bytes);
+        self.encrypt |= encrypt;
+        self.compression = compression.or(self.compression);
+        self.labels.extend(labels.clone());
+        let is_new = |new: &&FilterSpec| self.filters.iter().all(|own| own.to_string() != new.to_string());
+        let added = Vec::from_iter(filters.iter().filter(is_new).cloned());
+        self.filters.splice(..0, added);
+        self.extra.overlay(extra);
+    }
+
+    /// Checks the settings that are set.
+    ///
+    /// # Errors
+    /// The first invalid setting.
+    pub fn check(&self) -> Result<(), InvalidSetting> {
+        if let Some(bytes) = self
+            .size_bytes
+            .filter(|bytes| *bytes == 0 || !bytes.is_multiple_of(MIB))
+        {
+            return Err(format!(
+                "a volume size of {bytes} bytes is invalid: use a positive multiple of 1 MiB"
+            )
+            .into());
+        }
+        if let Some(bytes) = self.block_bytes.filter(|bytes| !matches!(bytes, 512 | 4096)) {
+            return Err(format!("a block size of {bytes} bytes is invalid: use 512 or 4096").into());
+        }
+        labels::check(&self.labels)?;
+        self.geometry
+            .map_or(Ok(()), |geometry| self.check_geometry(geometry))
+    }
+
+    fn check_geometry(&self, geometry: Geometry) -> Result<(), InvalidSetting> {
+        let has_no_parity = geometry.m == 0 && Geometry::with_optional_parity(geometry.k, 0).is_some();
+        if has_no_parity && !self.no_redundancy {
+            return Err(InvalidSetting {
+                message: format!(
+                    "erasure code {geometry} has no parity, so the loss of any one of its drives destroys the volume, and \
+                     every restart of a server interrupts it"
+                ),
+                hint: Some("add --no-redundancy if that is acceptable"),
+            });
+        }
+        if geometry.m > 0 && self.no_redundancy {
+            return Err(
+                format!("erasure code {geometry} has parity, which contradicts --no-redundancy").into(),
+            );
+        }
+        if !has_no_parity && Geometry::new(geometry.k, geometry.m).is_none() {
+            return Err(format!(
+                "erasure code {geometry} is invalid: use 1 to {DATA_SHARDS_MAX} data and 1 to {PARITY_SHARDS_MAX} parity \
+                 shards"
+            )
+            .into());
+        }
+        Ok(())
+    }
+}
+
+impl ClusterState {
+    pub(crate) fn set_extra_options(
+        &mut self,
+        id: VolumeId,
+        chosen: &ExtraOptions,
+    ) -> Result<Reply, Refusal> {
+        let extra = &mut self.volume_mut(id)?.services.extra;
+        let before = extra.clone();
+        extra.overlay(chosen);
+        let has_changed = *extra != before;
+        Ok(self.reply_to_change(has_changed))
+    }
+}

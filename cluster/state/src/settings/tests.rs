@@ -1,0 +1,70 @@
+//! What a derived volume inherits, and what a choice overrides.
+
+use super::*;
+
+fn all_set() -> VolumeOptions {
+    VolumeOptions {
+        size_bytes: Some(MIB),
+        pool: Some("scratch".into()),
+        geometry: Some(Geometry { k: 2, m: 0 }),
+        no_redundancy: true,
+        block_bytes: Some(512),
+        encrypt: true,
+        compression: Some(Compression::Lz4),
+        labels: [("tier".into(), "gold".into())].into(),
+        filters: vec!["audit".parse().unwrap()],
+        extra: ExtraOptions {
+            no_flatten: Some(true),
+        },
+    }
+}
+
+#[test]
+fn a_clone_keeps_its_place_and_a_restore_its_labels() {
+    let unset = VolumeOptions::default();
+    let clone = VolumeOptions {
+        labels: unset.labels,
+        extra: unset.extra.clone(),
+        ..all_set()
+    };
+    assert_eq!(all_set().inherited(Derivation::Clone), clone);
+    let moved = VolumeOptions {
+        pool: None,
+        geometry: None,
+        no_redundancy: false,
+        ..all_set()
+    };
+    assert_eq!(all_set().inherited(Derivation::Move), moved);
+    let restored = VolumeOptions {
+        extra: unset.extra,
+        ..moved
+    };
+    assert_eq!(all_set().inherited(Derivation::Restore), restored);
+}
+
+#[test]
+fn another_pool_brings_its_own_erasure_code() {
+    let in_pool = |pool: &str| {
+        let mut options = all_set();
+        options.overlay(&VolumeOptions {
+            pool: Some(pool.into()),
+            ..VolumeOptions::default()
+        });
+        options.check().unwrap();
+        options.geometry
+    };
+    assert_eq!(in_pool("scratch"), all_set().geometry);
+    assert_eq!(in_pool("other"), None);
+}
+
+#[test]
+fn each_parameter_sets_an_option_of_its_level() {
+    for parameter in ExtraOptions::PARAMETERS {
+        let mut extra = ExtraOptions::default();
+        assert!(extra.set(parameter, "?").unwrap().unwrap_err().contains("`?`"));
+        assert_eq!(extra.level(), Level::INITIAL);
+        extra.set(parameter, "True").unwrap().unwrap();
+        assert!(extra.level() >= Level::PROTECTION, "{parameter}");
+    }
+    assert_eq!(ExtraOptions::default().set("other", "true"), None);
+}
