@@ -142,6 +142,8 @@ impl Ownership {
                 waits_for_space: volume.engine.waits_for_space(),
                 space_progress: volume.engine.space_progress(),
                 written: volume.engine.tier_writes(),
+                flattened_bytes: volume.engine.flattened_bytes(),
+                is_flatten_stalled: volume.engine.flatten_obstacle().is_some(),
                 ..VolumeReport::default()
             };
             report.volumes.insert(*id, volume);

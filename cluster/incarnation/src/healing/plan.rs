@@ -315,7 +315,8 @@ impl Planner<'_> {
             ..
         } = *self.situation;
         let is_older = volume.geometry_since.is_some_and(|since| band.epoch < since);
-        band.geometry != geometry && (is_older || widens)
+        // A fast pool's geometry changes without `geometry_since`. No outage leaves a band with less parity.
+        band.geometry != geometry && (is_older || widens) || band.geometry.m < geometry.m
     }
 
     fn choose(

@@ -92,6 +92,7 @@ fn map(nodes: u32) -> ClusterMap {
         compression: Default::default(),
         labels: Default::default(),
         filters: Default::default(),
+        extra: Default::default(),
     }));
     state.map
 }

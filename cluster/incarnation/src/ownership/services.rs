@@ -24,9 +24,10 @@ use weft_state::services::{self, ServiceCommand, Snapshot, SnapshotState, Wrappe
 use weft_volume::dedup::Blocks;
 use weft_volume::engine::{Engine, Opening};
 use weft_volume::map::Changes;
-use weft_volume::seams::{Base, Cipher};
+use weft_volume::seams::{Base, Cipher, Pace};
 
 use super::{Ownership, describe};
+use crate::healing::budget::Unslotted;
 use crate::published::Subscriber;
 
 /// Longest time for which a volume's writes wait for the rest of its group.
@@ -315,16 +316,25 @@ impl Served {
 
     /// Flattens the clone for as long as the map asks for that. Returns whether it has finished.
     async fn flatten(&self) -> bool {
-        let is_wanted = || {
-            let base = self
-                .found(&self.ownership.map())
-                .and_then(|found| found.services.base);
-            base.is_some_and(|base| base.is_flattening)
+        // `Some` while the map asks for the flattening, with whether the leader has started it.
+        let request = || {
+            let map = self.ownership.map();
+            let services = &self.found(&map)?.services;
+            services
+                .base?
+                .is_flattening
+                .then_some(services.flattening.closes_gap)
         };
+        let budget = Unslotted(Rc::clone(self.ownership.healer().budget()));
         let mut logged = None;
-        while self.engine.is_serving() && is_wanted() {
-            match self.engine.flatten_while(&is_wanted).await {
-                Ok(has_finished) => return has_finished,
+        while self.engine.is_serving()
+            && let Some(closes_gap) = request()
+        {
+            let is_wanted = || request() == Some(closes_gap);
+            let pace = closes_gap.then_some(&budget as &dyn Pace);
+            match self.engine.flatten_paced(&is_wanted, pace).await {
+                Ok(true) => return true,
+                Ok(false) => continue,
                 Err(error) if logged.as_ref() != Some(&error) && self.engine.is_serving() => {
                     tracing::warn!(volume = %self.volume, %error, "cannot flatten the clone yet");
                     logged = Some(error);

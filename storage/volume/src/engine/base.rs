@@ -18,10 +18,11 @@ use super::checkpoint::{self, Purpose};
 use super::shared::{Core, ZERO_BLOCK};
 use super::write::{BlockWork, Op, Target, Work};
 use super::{Engine, Opening, compaction, read, write};
+use crate::dedup::paced;
 use crate::error::VolumeError;
 use crate::format::checksum::block_crc;
 use crate::map::{Changes, Mapping};
-use crate::seams::{BASE_READ_BLOCKS, Base};
+use crate::seams::{BASE_READ_BLOCKS, Base, Pace};
 
 /// The epoch in the sequences of flattened blocks.
 pub(crate) const INHERITED: Epoch = Epoch(0);
@@ -187,6 +188,19 @@ impl Engine {
         &'a self,
         is_wanted: &'a dyn Fn() -> bool,
     ) -> LocalBoxFuture<'a, Result<bool, VolumeError>> {
+        self.flatten_paced(is_wanted, None)
+    }
+
+    /// Does [`Self::flatten_while`], and with a `pace` copies only as fast as that admits.
+    ///
+    /// # Errors
+    /// As [`Self::flatten`].
+    #[doc(hidden)]
+    pub fn flatten_paced<'a>(
+        &'a self,
+        is_wanted: &'a dyn Fn() -> bool,
+        pace: Option<&'a dyn Pace>,
+    ) -> LocalBoxFuture<'a, Result<bool, VolumeError>> {
         let core = &self.0;
         async move {
             while core.map().has_base() {
@@ -203,7 +217,11 @@ impl Engine {
                             return Ok(false);
                         }
                         self.check_room_for_copy()?;
-                        copy_from_base(core, LbaRange { start, count }).await?;
+                        let copy = copy_from_base(core, LbaRange { start, count });
+                        match pace {
+                            Some(pace) => paced(pace, count as usize, copy).await?,
+                            None => copy.await?,
+                        }
                         self.account_for_copy().await?;
                         core.base.flattened_to.set(start.0 + count);
                         core.base.flatten_error.take();
