@@ -36,7 +36,7 @@ pub use manifest::{BackupName, Description, Manifest, Origin};
 pub use prune::Pruned;
 pub use repository::Repository;
 pub use restore::Sink;
-pub use retention::expired;
+pub use retention::{expired, expired_under_own_rules};
 pub use verify::Verified;
 
 /// The unit in which data is stored, and in which a backup differs from its parent.

@@ -7,6 +7,9 @@ use object_store::path::Path;
 use serde::{Deserialize, Serialize};
 use weft_proto::band::Geometry;
 use weft_proto::compression::Compression;
+use weft_state::labels::Labels;
+use weft_state::services::BackupRules;
+use weft_state::settings::{ExtraOptions, VolumeOptions};
 
 use crate::CHUNK_BYTES;
 use crate::codec::Id;
@@ -70,6 +73,32 @@ pub struct Description {
     /// The volume's filters. The backup holds the blocks as hosts saw them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub filters: Vec<weft_proto::filter::FilterSpec>,
+    /// The volume's labels.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: Labels,
+    /// The volume's further settings.
+    #[serde(default, skip_serializing_if = "ExtraOptions::is_empty")]
+    pub extra: ExtraOptions,
+}
+
+impl Description {
+    /// Returns the settings that the volume had. A backup does not record the pool.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn options(&self) -> VolumeOptions {
+        let mut options = VolumeOptions::default();
+        options.size_bytes = Some(self.size_bytes);
+        options.geometry = Some(self.geometry);
+        options.no_redundancy = self.geometry.m == 0;
+        options.block_bytes = Some(self.block_bytes);
+        options.encrypt = self.encrypted;
+        // A volume without compression takes that of its new pool.
+        options.compression = Some(self.compression).filter(|codec| !codec.is_off());
+        options.labels.clone_from(&self.labels);
+        options.filters.clone_from(&self.filters);
+        options.extra = self.extra.clone();
+        options
+    }
 }
 
 /// The cluster that a backup comes from.
@@ -85,6 +114,9 @@ pub struct Origin {
     pub is_scheduled: bool,
     /// The cluster's committed uptime in this generation, in seconds. The value is current only for a scheduled backup.
     pub uptime: u64,
+    /// The schedules under which the backup was taken. No other schedule deletes the backup sooner.
+    #[serde(default, skip_serializing_if = "BackupRules::is_empty")]
+    pub rules: BackupRules,
 }
 
 /// The record of a complete backup, or of the part of a backup that has been stored so far.

@@ -1,9 +1,10 @@
 //! Which backups a retention lets go. Ages count from each volume's newest backup, and a wrong clock only keeps more.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, Datelike as _};
-use weft_state::services::Retention;
+use weft_state::services::{BackupRules, Retention};
 
 use crate::{Entry, Manifest};
 
@@ -41,6 +42,41 @@ pub fn expired<'a>(entries: &[&'a Entry], retention: &Retention, unix_now: u64) 
     // Without its manifest a complete backup has no age, and may be the newest. An incomplete one cannot be resumed.
     expired.extend(unreadable.into_iter().filter(|entry| !entry.is_complete));
     expired
+}
+
+/// Like [`expired`], for the scheduled backups of one volume. Each backup expires only under the retention that
+/// `retention_under` returns for the rules that the backup records. A backup of a release that recorded none has the rules of the
+/// next newer backup.
+#[doc(hidden)]
+#[must_use]
+pub fn expired_under_own_rules<'a>(
+    entries: &[&'a Entry],
+    retention_under: impl Fn(&BackupRules) -> Retention,
+    unix_now: u64,
+) -> Vec<&'a Entry> {
+    let mut newest_first = entries.to_vec();
+    newest_first.sort_by_key(|entry| Reverse(entry.sequence()));
+    let mut rules = &BackupRules::default();
+    let mut groups: Vec<(Retention, BTreeSet<*const Entry>)> = Vec::new();
+    for entry in newest_first {
+        let origin = entry
+            .manifest
+            .as_ref()
+            .and_then(|manifest| manifest.origin.as_ref());
+        if let Some(origin) = origin.filter(|origin| !origin.rules.is_empty()) {
+            rules = &origin.rules;
+        }
+        let retention = retention_under(rules);
+        match groups.iter_mut().find(|(known, _)| *known == retention) {
+            Some((_, members)) => _ = members.insert(entry),
+            None => groups.push((retention, BTreeSet::from([std::ptr::from_ref(entry)]))),
+        }
+    }
+    let of_group = |(retention, members): (Retention, BTreeSet<*const Entry>)| {
+        let all = expired(entries, &retention, unix_now).into_iter();
+        all.filter(move |entry| members.contains(&std::ptr::from_ref(*entry)))
+    };
+    groups.into_iter().flat_map(of_group).collect()
 }
 
 fn month(at: u64) -> u64 {

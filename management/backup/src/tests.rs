@@ -62,6 +62,8 @@ impl Volume {
             encrypted: false,
             compression: Default::default(),
             filters: Default::default(),
+            labels: Default::default(),
+            extra: Default::default(),
         };
         repository.create(description, self, full).await
     }

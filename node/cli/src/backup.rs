@@ -12,8 +12,8 @@ use weft_transfer::backup::{BackupInfo, Backups, Choice, RestoreOptions, Restore
 use super::backup_schedule::{BackupScheduleCommand, RetentionArgs};
 use super::exit::Exit;
 use super::meter::{Meter, watch};
+use super::options::NewVolumeArgs;
 use super::output::{or_dash, timestamp};
-use super::snapshot::NewVolumeArgs;
 use super::{Failure, Result, Session};
 
 /// Where the backups are.
@@ -83,6 +83,9 @@ pub(crate) enum BackupCommand {
         /// Leave out the filters that the volume had.
         #[arg(long)]
         no_filters: bool,
+        /// Leave out the labels that the volume had, and so the schedules that select by them.
+        #[arg(long)]
+        no_labels: bool,
         /// Restore the rest of a damaged backup. If any part becomes zeroes, it is listed and the exit code is 1.
         #[arg(long)]
         skip_damaged: bool,
@@ -229,6 +232,7 @@ impl Session {
                 new,
                 no_encrypt,
                 no_filters,
+                no_labels,
                 skip_damaged,
                 origin,
                 place,
@@ -239,6 +243,7 @@ impl Session {
                 let how = RestoreOptions {
                     no_encrypt,
                     no_filters,
+                    no_labels,
                     skip_damaged,
                 };
                 let restored = watch(async |meter| {

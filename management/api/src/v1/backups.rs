@@ -138,6 +138,9 @@ with_volume_options!(
         /// Leave out the filters that the volume had.
         #[serde(default)]
         no_filters: bool,
+        /// Leave out the labels that the volume had, and so the schedules that select by them.
+        #[serde(default)]
+        no_labels: bool,
         /// Restore the rest of a damaged backup. The result lists under `skipped` the ranges that became zeroes.
         #[serde(default)]
         skip_damaged: bool,
@@ -153,6 +156,7 @@ async fn restore(call: Call, given: Restore) -> Result<Task> {
     let how = RestoreOptions {
         no_encrypt: given.no_encrypt,
         no_filters: given.no_filters,
+        no_labels: given.no_labels,
         skip_damaged: given.skip_damaged,
     };
     call.service.jobs.start(

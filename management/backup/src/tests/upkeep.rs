@@ -96,6 +96,7 @@ async fn retention_follows_the_calendar_and_survives_wrong_clocks() {
             generation: 0,
             is_scheduled: true,
             uptime: hour * 3600,
+            rules: Default::default(),
         });
     }
     assert_eq!(kept(&jumped, r#"{"keep_within_seconds": 7200}"#), [38, 39, 40]);

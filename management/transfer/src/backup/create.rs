@@ -9,7 +9,7 @@ use weft_client::{ByteRange, Client, Contents, Error, Reference, Result, Snapsho
 use weft_proto::id::SnapshotId;
 use weft_state::ClusterMap;
 use weft_state::map::Volume;
-use weft_state::services::Snapshot;
+use weft_state::services::{BackupRules, Snapshot};
 
 use super::{BackupInfo, Backups, of_repository, of_volume};
 use crate::{Observer, unless_interrupted};
@@ -63,7 +63,14 @@ impl Backups {
                 observer.note("the volume has backups in another repository; if this was meant to be that one, check that its disk is mounted");
             }
         }
-        let job = Job::new(client, &repository, &map, volume, false, observer);
+        let job = Job::new(
+            client,
+            &repository,
+            &map,
+            volume,
+            BackupRules::default(),
+            observer,
+        );
         let stored = job.run(snapshot, name, full).await;
         repository.unlocked().await;
         let manifest = stored?;
@@ -92,12 +99,13 @@ pub(super) struct Job<'a> {
 }
 
 impl<'a> Job<'a> {
+    /// `rules` are the schedules that ask for the backup, and are empty for a backup by hand.
     pub(super) fn new(
         client: &'a Client,
         repository: &'a Repository,
         map: &ClusterMap,
         volume: &'a Volume,
-        is_scheduled: bool,
+        rules: BackupRules,
         observer: &'a dyn Observer,
     ) -> Self {
         Self {
@@ -110,7 +118,8 @@ impl<'a> Job<'a> {
                 cluster_id: cluster.id.to_string(),
                 generation: cluster.generation,
                 uptime: map.uptime,
-                is_scheduled,
+                is_scheduled: !rules.is_empty(),
+                rules,
             }),
             observer,
             prefix: format!("backup-{}-", repository.short_id()),
@@ -300,6 +309,8 @@ impl<'a> Job<'a> {
                 encrypted: volume.services.key.is_some(),
                 compression: volume.services.compression,
                 filters: volume.services.filters.clone(),
+                labels: volume.services.labels.clone(),
+                extra: volume.services.extra.clone(),
             };
             let source = HeldSnapshot {
                 job: self,

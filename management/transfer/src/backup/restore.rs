@@ -9,7 +9,9 @@ use weft_client::{
     ByteRange, Client, Error, Reference, Result, UnfinishedVolume, VolumeOptions, VolumeSpec, format_bytes,
     validate,
 };
-use weft_proto::filter::FilterSpec;
+use weft_state::map::Volume;
+use weft_state::settings::Derivation;
+use weft_state::{ClusterMap, Feature};
 
 use super::{Backups, Choice, of_repository, of_volume};
 use crate::{Observer, unless_interrupted};
@@ -35,6 +37,8 @@ pub struct RestoreOptions {
     pub no_encrypt: bool,
     /// Leave out the filters that the volume had.
     pub no_filters: bool,
+    /// Leave out the labels that the volume had, and so the schedules that select by them.
+    pub no_labels: bool,
     /// Damaged parts of the backup become zeroes, and the rest is restored.
     pub skip_damaged: bool,
 }
@@ -119,6 +123,55 @@ async fn newest(repository: &Repository, choice: Choice<'_>) -> Result<Manifest>
         .expect("one that is not damaged"))
 }
 
+/// Returns the settings that a volume gets from `backup`.
+fn inherited(
+    map: &ClusterMap,
+    backup: &Description,
+    how: RestoreOptions,
+    observer: &dyn Observer,
+) -> VolumeOptions {
+    let mut options = backup.options().inherited(Derivation::Restore);
+    options.encrypt &= !how.no_encrypt;
+    options.filters.retain(|_| !how.no_filters);
+    // A new volume can have any version of a filter.
+    options
+        .filters
+        .iter_mut()
+        .for_each(|filter| filter.version = None);
+    options.labels.retain(|_, _| !how.no_labels);
+    if !options.labels.is_empty() && !map.supports(Feature::Labels) {
+        observer.note("the volume's labels are left out, because the cluster is below level 7");
+        options.labels.clear();
+    }
+    options
+}
+
+/// Describes what the original of `restored` had and `restored` lacks, although the user has not `chosen` that.
+fn lost_protection(
+    map: &ClusterMap,
+    restored: &Volume,
+    manifest: &Manifest,
+    chosen: &VolumeOptions,
+) -> Vec<String> {
+    let name = &restored.name;
+    let original = manifest.description.geometry;
+    let mut lost = Vec::new();
+    if chosen.geometry.is_none() && restored.geometry.m < original.m {
+        lost.push(format!(
+            "volume {name} has its pool's erasure code {}, and the original had {original}; change that with `weft volume \
+             set {name} --ec {original}`",
+            restored.geometry
+        ));
+    }
+    if manifest.is_scheduled() && map.backup_schedules(restored).is_empty() {
+        lost.push(format!(
+            "the original had scheduled backups, and no schedule covers volume {name}; add one with `weft backup schedule \
+             set {name}`"
+        ));
+    }
+    lost
+}
+
 impl Backups {
     /// Creates the volume `name` from `VOLUME@BACKUP`, or from the newest backup of `VOLUME`, or resumes that. With
     /// `no_encrypt` it is not encrypted even if the original was.
@@ -197,16 +250,8 @@ impl Backups {
             "{name:.100}.restoring-{:016x}",
             u128::from_be_bytes(backup.snapshot_uuid) as u64
         );
-        let mut spec = VolumeSpec::new(name, backup.size_bytes);
-        (spec.block_bytes, spec.encrypt) = (backup.block_bytes, backup.encrypted && !how.no_encrypt);
-        spec.compression = Some(backup.compression).filter(|codec| !codec.is_off());
-        // A new volume can have any version of them.
-        let inherited = backup.filters.iter().filter(|_| !how.no_filters).cloned();
-        spec.filters.extend(inherited.map(|filter| FilterSpec {
-            version: None,
-            ..filter
-        }));
         let map = client.map().await?;
+        let mut spec = VolumeSpec::with_options(name, inherited(&map, backup, how, observer));
         if let Some(filter) = spec
             .filters
             .iter()
@@ -261,6 +306,13 @@ impl Backups {
                 ));
             }
             return Err(error);
+        }
+        if let Ok(map) = client.map().await
+            && let Some(restored) = map.volume_named(name)
+        {
+            for difference in lost_protection(&map, restored, &manifest, options) {
+                observer.note(&difference);
+            }
         }
         Ok(Restored {
             volume: name.to_owned(),

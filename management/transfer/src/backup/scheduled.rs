@@ -118,7 +118,7 @@ impl Work {
                 &self.repository,
                 &self.map,
                 volume,
-                true,
+                self.map.backup_rules(volume, &self.assignment.name),
                 &Log,
             )
             .run(None, None, false)
@@ -134,7 +134,7 @@ impl Work {
         Ok(())
     }
 
-    /// Applies each volume's retention to its scheduled backups. With `reports_damage` it also records which of the
+    /// Applies to each scheduled backup the retention under which it was taken. With `reports_damage` it also records which of the
     /// remaining ones are damaged, which ends the warning after a repair.
     pub(super) async fn prune(&self, reports_damage: bool) -> Result<()> {
         let mut outcomes = Vec::new();
@@ -145,9 +145,12 @@ impl Work {
                 for (volume, schedule, status) in self.assignment.volumes(&self.map) {
                     let scheduled = backups_of(entries, volume)
                         .filter(|entry| entry.manifest.as_ref().is_some_and(Manifest::is_scheduled));
-                    let expired = weft_backup::expired(
+                    let expired = weft_backup::expired_under_own_rules(
                         &Vec::from_iter(scheduled),
-                        &schedule.retention,
+                        |rules| {
+                            self.map
+                                .retention_under(rules, volume, &self.assignment.name, schedule)
+                        },
                         weft_client::unix_now(),
                     );
                     let damaged =
