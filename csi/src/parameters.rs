@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use weft_client::{QosChange, VolumeChange, VolumeOptions, parse, validate};
+use weft_client::{ExtraOptions, QosChange, VolumeChange, VolumeOptions, parse, validate};
 use weft_proto::compression::Compression;
 use weft_state::labels;
 use weft_state::services::{Qos, Services};
@@ -122,11 +122,10 @@ impl Parameters {
             "burstMs" => self.qos.burst_ms = Some(plain(value, "a number")?),
             "weight" => self.qos.weight = Some(plain(value, "a number")?),
             _ => {
-                return Err(format!(
-                    "it is unknown; use {}, {}",
-                    FIXED.join(", "),
-                    MUTABLE.join(", ")
-                ));
+                return options.extra.set(key, value).unwrap_or_else(|| {
+                    let known = [&FIXED, ExtraOptions::PARAMETERS, &MUTABLE].concat();
+                    Err(format!("it is unknown; use {}", known.join(", ")))
+                });
             }
         }
         Ok(())

@@ -1,7 +1,7 @@
 //! Creating, changing and listing volumes.
 
 use tonic::{Code, Status};
-use weft_client::{Client, ErrorKind, VolumeDetails, VolumeSpec, VolumeState};
+use weft_client::{Client, ErrorKind, ProtectionInfo, VolumeDetails, VolumeSpec, VolumeState};
 use weft_host::{filesystem, format};
 use weft_state::map::Volume;
 use weft_state::model::Operation;
@@ -143,6 +143,14 @@ pub(crate) async fn create(
         None => VolumeSpec::new(name, 0),
     };
     spec.apply(&parameters.options);
+    // A class without `ec` asks for its pool's erasure code, so a claim inherits only a code with as much parity.
+    if parameters.options.geometry.is_none()
+        && let Some((pool, inherited)) = map.pool_named(&spec.pool).zip(spec.geometry)
+        && inherited.m < pool.geometry.m
+    {
+        spec.geometry = None;
+        spec.no_redundancy = false;
+    }
     if existing.is_some() {
         // An operator may have changed them since the first request.
         spec.labels.clear();
@@ -211,6 +219,13 @@ pub(crate) fn entry(details: &VolumeDetails) -> VolumeEntry {
         .allowed_hosts
         .iter()
         .filter_map(|host| names::host_of_id(host.as_str()));
+    let protection = info.protection.as_ref();
+    let is_damaged = protection.is_some_and(|protection| protection.damaged);
+    let fault = match protection.and_then(ProtectionInfo::risk) {
+        _ if is_damaged => Some("some of its blocks cannot be read"),
+        risk => risk.map(|gap| gap.message.as_str()),
+    };
+    let remark = fault.map(|fault| format!("; {fault}")).unwrap_or_default();
     VolumeEntry {
         volume: Some(proto::Volume {
             capacity_bytes: info.size_bytes as i64,
@@ -220,8 +235,10 @@ pub(crate) fn entry(details: &VolumeDetails) -> VolumeEntry {
         status: Some(VolumeStatus {
             published_node_ids: hosts.map(String::from).collect(),
             volume_condition: Some(VolumeCondition {
-                abnormal: info.state != VolumeState::Serving || health != VolumeHealth::Healthy,
-                message: format!("the volume is {} and {}", info.state, health.label()),
+                abnormal: info.state != VolumeState::Serving
+                    || health != VolumeHealth::Healthy
+                    || fault.is_some(),
+                message: format!("the volume is {} and {}{remark}", info.state, health.label()),
             }),
         }),
     }

@@ -36,6 +36,8 @@ pub struct Client {
     pub(crate) metadata: MetadataClient,
     pub(crate) timeout: Duration,
     actor: String,
+    /// Whether the caller consents to changes that lower the protection or the retention of volumes.
+    pub(crate) allows_less_protection: bool,
     /// The secret to prove to agents that have not joined a cluster.
     pub(crate) bootstrap_secret: Option<BootstrapSecret>,
 }
@@ -58,6 +60,7 @@ impl Client {
             seeds,
             timeout: DEFAULT_TIMEOUT,
             actor: events::local_actor(),
+            allows_less_protection: false,
             bootstrap_secret: None,
         })
     }
@@ -139,6 +142,16 @@ impl Client {
         self.metadata = self.metadata.with_actor(actor);
         actor.clone_into(&mut self.actor);
         self
+    }
+
+    /// Returns a client that consents, or does not consent, to changes that make a volume survive fewer failures or keep
+    /// fewer backups than the change itself asks for. Without consent a cluster refuses them from level 8 on.
+    #[must_use]
+    pub fn allowing_less_protection(&self, is_allowed: bool) -> Self {
+        Self {
+            allows_less_protection: is_allowed,
+            ..self.clone()
+        }
     }
 
     /// Reads the current cluster map. That of an open cluster has its authentication key, so do not pass it on to users.

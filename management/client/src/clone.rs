@@ -4,10 +4,11 @@ use serde::Serialize;
 use weft_state::ClusterMap;
 use weft_state::map::Volume;
 use weft_state::services::ServiceCommand;
+use weft_state::settings::Derivation;
 
 use crate::snapshot::snapshot_named;
 use crate::volume::volume_named;
-use crate::{Client, Error, Result, VolumeSpec, format_bytes, view};
+use crate::{Client, Error, Result, VolumeOptions, VolumeSpec, format_bytes, view};
 
 /// How far a clone is from being independent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, schemars::JsonSchema)]
@@ -29,18 +30,12 @@ impl Client {
     pub async fn clone_spec(&self, volume: &str, snapshot: &str, name: &str) -> Result<VolumeSpec> {
         let map = self.map().await?;
         let source = volume_named(&map, volume)?;
-        let mut spec = VolumeSpec::new(name, snapshot_named(source, snapshot)?.1.size_bytes);
-        spec.pool = view::pool_name(&map, source.next_placement().pool);
-        spec.geometry = Some(source.next_geometry.unwrap_or(source.geometry));
-        spec.no_redundancy = spec.geometry.is_some_and(|geometry| geometry.m == 0);
-        spec.block_bytes = source.block_bytes;
-        spec.encrypt = source.services.key.is_some();
-        spec.compression = Some(source.services.compression);
-        spec.filters.clone_from(&source.services.filters);
-        Ok(spec)
+        let mut options = VolumeOptions::of(&map, source).inherited(Derivation::Clone);
+        options.size_bytes = Some(snapshot_named(source, snapshot)?.1.size_bytes);
+        Ok(VolumeSpec::with_options(name, options))
     }
 
-    /// Creates a volume that starts with the contents of a snapshot. It copies nothing.
+    /// Creates a volume that starts with the contents of a snapshot. The call copies nothing. If the clone is to be safer than the snapshot, the cluster flattens it afterwards.
     ///
     /// # Errors
     /// As [`Client::create_volume`]. `Refused` if `spec` is smaller than the snapshot, or would not be encrypted although
@@ -76,7 +71,7 @@ impl Client {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
         if volume.services.base.is_some_and(|base| !base.is_flattening) {
-            crate::contents::check_bases(&map, volume)?;
+            self.check_bases(&map, volume).await?;
             self.check_room_to_flatten(&map, volume).await?;
             self.propose(ServiceCommand::Flatten { volume: volume.id }.into())
                 .await?;
@@ -132,7 +127,7 @@ impl Client {
             .with_hint("add drives or delete data first, or raise the pool's quota if it has one"))
     }
 
-    /// Stops a flattening. The clone keeps its base and what it has copied, so a later one copies only the rest.
+    /// Stops a flattening. The clone keeps its base and what it has copied, so a later one copies only the rest. If the cluster had started the flattening, it does not start another.
     pub async fn cancel_flatten(&self, name: &str) -> Result<FlattenProgress> {
         let volume = volume_named(&self.map().await?, name)?.id;
         self.propose(ServiceCommand::CancelFlatten { volume }.into())

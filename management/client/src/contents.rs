@@ -10,7 +10,6 @@ use tonic::transport::Channel;
 use weft_proto::grpc::admin::data_client::DataClient;
 use weft_proto::grpc::admin::{ListChangesRequest, ReadRequest, WriteRequest};
 use weft_proto::id::{SnapshotId, VolumeId};
-use weft_state::ClusterMap;
 use weft_state::map::Volume;
 use weft_state::services::Snapshot;
 
@@ -53,17 +52,6 @@ pub struct Contents {
 /// The owner's control address, and the connection to the owner.
 type OwnerConnection = (String, DataClient<Channel>);
 
-/// Refuses a clone whose base is missing. The clone's owner would wait for the base's list of blocks.
-pub(crate) fn check_bases(map: &ClusterMap, volume: &Volume) -> Result<()> {
-    if map.bases_below(volume).any(|base| map.base(&base).is_none()) {
-        let message = format!("volume {} is a clone whose base was not recovered", volume.name);
-        return Err(
-            Error::refused(message).with_hint("a host can still read the blocks that were written to it")
-        );
-    }
-    Ok(())
-}
-
 impl Client {
     /// Opens `VOLUME` or `VOLUME@SNAPSHOT`.
     ///
@@ -72,7 +60,7 @@ impl Client {
     pub async fn contents(&self, name: &str) -> Result<Contents> {
         let map = self.map().await?;
         let (volume, snapshot) = Reference::parse(name)?.resolve(&map)?;
-        check_bases(&map, volume)?;
+        self.check_bases(&map, volume).await?;
         Ok(Contents::new(
             self,
             volume,

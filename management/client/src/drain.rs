@@ -119,7 +119,7 @@ impl Client {
     /// Starts a drain. The data of drives that are not in service is rebuilt from the other drives.
     ///
     /// # Errors
-    /// `Refused` if a volume would have too few failure domains or the data would not fit.
+    /// `Refused` if a volume would have too few failure domains or the data would not fit, and without [consent](Client::allowing_less_protection) if a volume would survive fewer failures.
     pub async fn drain(&self, target: Target<'_>) -> Result<Marked> {
         self.set_draining(target, true).await
     }
@@ -140,10 +140,16 @@ impl Client {
                 Error::refused(format!("{target} is the cluster's last node")).with_hint("add another first")
             );
         }
-        let changed = self
-            .propose_all(vec![found.set_draining(&map, draining)?])
-            .await?;
-        Ok(Marked::new(&map, &found, changed))
+        let mut command = found.set_draining(&map, draining)?;
+        let lowered = map.lowered_by([&command]);
+        if self.allows_less_protection {
+            command = command.with_consent(&map);
+        }
+        let changed = self.propose_all(vec![command]).await?;
+        Ok(Marked {
+            warnings: lowered.iter().map(ToString::to_string).collect(),
+            ..Marked::new(&map, &found, changed)
+        })
     }
 
     /// Returns how far a drain is.

@@ -74,8 +74,15 @@ impl Client {
                 let base = base.map_or("none".to_owned(), |(source, own)| {
                     format!("{}@{}", source.name, own.name)
                 });
-                let source = difference("source", base, format!("{volume}@{snapshot}"));
-                refuse_differences("volume", &spec.name, vec![source])?;
+                // The cluster may have flattened the clone since the first request.
+                let wanted = map
+                    .volume_named(volume)
+                    .and_then(|source| source.services.snapshot_named(snapshot));
+                if wanted.is_none_or(|(_, wanted)| found.services.flattening.former_base != Some(wanted.uuid))
+                {
+                    let source = difference("source", base, format!("{volume}@{snapshot}"));
+                    refuse_differences("volume", &spec.name, vec![source])?;
+                }
                 compare_volume(&map, found, spec)?;
                 true
             }

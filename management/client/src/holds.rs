@@ -135,7 +135,7 @@ impl SnapshotReader {
             .existing_volumes()
             .find(|volume| volume.id == self.holds.volume);
         let found = found.ok_or_else(|| deleted("volume"))?;
-        crate::contents::check_bases(&map, found)?;
+        self.client.check_bases(&map, found).await?;
         Ok(found.clone())
     }
 

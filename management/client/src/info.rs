@@ -18,7 +18,7 @@ use weft_state::redundancy::VolumeHealth;
 
 use crate::owners::Owners;
 use crate::text::as_display;
-use crate::{ConnectedHost, DriveFlag, DriveStatus, VolumeState, view};
+use crate::{ConnectedHost, DriveFlag, DriveStatus, ExtraOptions, ProtectionInfo, VolumeState, view};
 
 /// A node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
@@ -305,6 +305,8 @@ pub struct VolumeInfo {
     pub failures_to_spare: Option<u8>,
     /// How many servers and drives may still fail; `None` if that is unknown.
     pub may_fail: Option<Tolerance>,
+    /// What all data of the volume survives, beside what its settings promise; `None` if the leader's release does not tell.
+    pub protection: Option<ProtectionInfo>,
     /// The name of the volume's pool.
     pub pool: String,
     /// The name of the fast pool, which takes the volume's small writes and page map.
@@ -342,7 +344,7 @@ pub struct VolumeInfo {
     pub snapshots: usize,
     /// For a clone that has not been flattened: its base, as `VOLUME@SNAPSHOT`.
     pub clone_of: Option<String>,
-    /// Whether the volume's data is encrypted on the drives.
+    /// Whether the volume encrypts what it stores. `protection` tells whether inherited data is encrypted too.
     pub encrypted: bool,
     /// The compression codec for new writes.
     #[schemars(with = "String")]
@@ -353,6 +355,9 @@ pub struct VolumeInfo {
     pub labels: weft_state::labels::Labels,
     /// The volume's filters, each as `NAME[:KEY=VALUE,…]`. The first filter is nearest to the host.
     pub filters: Vec<String>,
+    /// The further settings that are set.
+    #[serde(flatten)]
+    pub extra: ExtraOptions,
     /// The type of the NVMe reservation that is held.
     pub reservation: Option<&'static str>,
     /// The hosts that have registered for reservations.
@@ -395,6 +400,11 @@ impl VolumeInfo {
             health: status.map(|status| status.health),
             failures_to_spare: status.map(|status| status.failures_to_spare),
             may_fail: status.and_then(|status| status.may_fail),
+            protection: health
+                .protection
+                .get(&volume.id)
+                .map(|protection| ProtectionInfo::new(map, volume, protection)),
+            extra: volume.services.extra.clone(),
             pool: view::pool_name(map, volume.pool),
             fast_pool: volume.tiers.fast.map(|fast| view::pool_name(map, fast.pool)),
             moving_from: volume

@@ -1,12 +1,13 @@
 //! The cluster keys of encrypted volumes: who has which, and their rotation. No key ever reaches a client.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::Serialize;
 use weft_proto::grpc::admin::{ListKeysRequest, NewVolumeKeyRequest};
+use weft_proto::id::NodeId;
 use weft_state::map::Node;
 use weft_state::services::{ServiceCommand, WrappedKey};
 use weft_state::{ClusterMap, Feature};
@@ -57,6 +58,39 @@ impl Client {
     /// Does [`Client::key_status`] without asking the nodes.
     pub async fn key_rotation(&self) -> Result<KeyStatus> {
         Ok(needed(&self.map().await?))
+    }
+
+    /// Returns, for each key that a volume needs, the nodes that find the key in their source and would have it after a
+    /// restart. A node that does not reply has none.
+    pub(crate) async fn key_holders<'a>(&self, map: &'a ClusterMap) -> BTreeMap<&'a str, BTreeSet<NodeId>> {
+        let needed = map.needed_keys();
+        let nodes = map
+            .nodes
+            .values()
+            .filter(|node| !needed.is_empty() && view::node_is_up(node));
+        let found = join_all(nodes.map(|node| async { (node.id, self.node_keys(node).await.keys) })).await;
+        let holders = |id: &str| {
+            let holders = found.iter().filter(|(_, keys)| keys.iter().any(|key| key == id));
+            holders.map(|(node, _)| *node).collect()
+        };
+        needed.keys().map(|id| (*id, holders(id))).collect()
+    }
+
+    /// Checks that `node` is not the last that could unlock a volume, before it stops serving for good.
+    pub(crate) async fn check_not_last_key_holder(&self, map: &ClusterMap, node: NodeId) -> Result<()> {
+        let may_own = |other: &NodeId| *other != node && !map.is_witness(*other);
+        for (id, holders) in self.key_holders(map).await {
+            if holders.contains(&node) && !holders.iter().any(may_own) {
+                let volumes = Vec::from_iter(map.needed_keys()[id].iter().map(|volume| volume.name.as_str()));
+                return Err(Error::refused(format!(
+                    "no other node that is up and owns volumes has key {id} in its key source, and {} cannot be read \
+                     without it",
+                    format_names(&volumes)
+                ))
+                .with_hint("copy the key to the other nodes first; `weft key status` says what each finds"));
+            }
+        }
+        Ok(())
     }
 
     async fn node_keys(&self, node: &Node) -> NodeKeys {

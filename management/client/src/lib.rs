@@ -58,6 +58,7 @@ mod owners;
 pub mod parse;
 mod plan;
 mod pool;
+mod protection;
 pub mod qemu;
 mod qos;
 mod quorum;
@@ -113,6 +114,7 @@ pub use maintenance::{MAINTENANCE_MAX, Maintenance, StopVerdict};
 pub use node::{NodeDetails, NodeSummary, Removed};
 pub use out::Marked;
 pub use pool::{ChangedPool, CreatedPool, DeletedPool, FastPoolSpec, PoolChange, PoolSpec, PoolSummary};
+pub use protection::{GapInfo, ProtectionInfo};
 pub use qos::{ChangedQos, QosChange};
 pub use rebuild::RebuildStatus;
 pub use reencode::{ChangedGeometry, ReencodeProgress};
@@ -130,10 +132,12 @@ pub use trash::TrashedVolume;
 pub use unfinished::UnfinishedVolume;
 pub use upgrade::{FinishedUpgrade, NodeVersion, UpgradeStatus};
 pub use volume::{
-    DeletedVolume, MovedVolume, RenamedVolume, SizedVolume, UnpinnedVolume, VolumeDetails, VolumeOptions,
-    VolumeSpec, VolumeState,
+    DeletedVolume, MovedVolume, RenamedVolume, SizedVolume, UnpinnedVolume, VolumeDetails, VolumeSpec,
+    VolumeState,
 };
 pub use volume_change::{ChangedVolume, VolumeChange};
+pub use weft_state::model::{Cause, Closing, Strength};
+pub use weft_state::settings::{ExtraOptions, VolumeOptions};
 
 #[cfg(test)]
 mod tests;

@@ -12,6 +12,7 @@ use weft_state::capacity::Forecast;
 use weft_state::healing::HealCommand;
 use weft_state::health::ClusterHealth;
 use weft_state::map::{DomainLevel, Drive, DriveHome, Phase, Pool, Volume};
+use weft_state::model::Need;
 use weft_state::redundancy::MissingDrives;
 use weft_state::{ClusterMap, Command};
 
@@ -38,7 +39,7 @@ pub struct Maintenance {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct StopVerdict {
-    /// Whether every volume stays readable and writable, and the Raft group keeps its majority.
+    /// Whether every volume stays readable and writable, no key is lost, and the Raft group keeps its majority.
     pub ok: bool,
     /// Names of the nodes.
     pub nodes: Vec<String>,
@@ -133,11 +134,34 @@ impl Client {
                 .values()
                 .filter_map(|pool| outage.shortage(pool, &health)),
         );
-        for volume in map.volumes.values() {
+        let key_holders = self.key_holders(&map).await;
+        for (id, holders) in &key_holders {
+            let lacking = stopped
+                .iter()
+                .filter(|node| !holders.contains(node) && !outage.is_down(**node));
+            verdict
+                .warnings
+                .extend(lacking.filter(|node| !map.is_witness(**node)).map(|node| {
+                    let node = view::node_name(&map, *node);
+                    format!(
+                        "node {node} does not find key {id} in its key source, and would start without it"
+                    )
+                }));
+        }
+        for volume in map.existing_volumes() {
             let bands = self.explain(self.metadata.bands(volume.id).await).await?;
+            let is_locked = health
+                .volumes
+                .get(&volume.id)
+                .is_some_and(|status| status.is_locked);
+            let harm = bands.and_then(|bands| {
+                outage
+                    .harm(volume, &bands)
+                    .or_else(|| outage.doubt(volume, &bands))
+            });
             verdict
                 .reasons
-                .extend(bands.and_then(|bands| outage.harm(volume, &bands)));
+                .extend(harm.or_else(|| outage.unmet_need(volume, is_locked, &key_holders)));
         }
         verdict.ok = verdict.reasons.is_empty();
         Ok(verdict)
@@ -258,6 +282,62 @@ impl<'a> Outage<'a> {
                     )
                 })
             })
+    }
+
+    fn is_down(&self, node: NodeId) -> bool {
+        !self.agents.contains_key(&node)
+    }
+
+    /// Explains why the redundancy of `volume` is unknown, if the outage takes some of its shards. After a recovery from the
+    /// drives any shard may be missing, until a scrub has read them all.
+    fn doubt(&self, volume: &Volume, bands: &[Band]) -> Option<String> {
+        let is_taken = |drive: &Drive| {
+            self.map.in_service(drive)
+                && matches!(drive.home, DriveHome::Node(node) if self.absent.contains(&node))
+        };
+        let mut chunks = bands.iter().flat_map(|band| &band.columns);
+        (volume.scrub.is_unverified && chunks.any(|chunk| self.map.drives.get(&chunk.drive).is_some_and(is_taken)))
+            .then(|| {
+                format!(
+                    "volume {} was recovered, and may lack shards until its scrub has finished; see `weft scrub status`",
+                    volume.name
+                )
+            })
+    }
+
+    /// Explains which key or filter of `volume` no remaining node would have. A key that agents have only in memory does not
+    /// count, since each restart loses a copy. No stop makes things worse for a volume whose key no agent has at all.
+    fn unmet_need(
+        &self,
+        volume: &Volume,
+        is_locked: bool,
+        key_holders: &BTreeMap<&str, BTreeSet<NodeId>>,
+    ) -> Option<String> {
+        let name = &volume.name;
+        let nodes = self.map.nodes.values().filter(|node| !node.witness);
+        let mut remaining = Vec::from_iter(nodes.filter(|node| !self.absent.contains(&node.id)));
+        volume.needs().find_map(|need| match need {
+            Need::Key(id) => {
+                let holders = key_holders.get(id)?;
+                remaining.retain(|node| holders.contains(&node.id));
+                (remaining.is_empty() && !(is_locked && holders.is_empty())).then(|| {
+                    format!(
+                        "volume {name} needs key {id}, which no remaining node finds in its key source, so a restart may \
+                         lose the key for good; see `weft key status`"
+                    )
+                })
+            }
+            Need::Filter(filter) => {
+                let is_runnable = self.map.nodes.values().any(|node| node.has_filter(filter));
+                remaining.retain(|node| node.has_filter(filter));
+                (remaining.is_empty() && is_runnable).then(|| {
+                    format!(
+                        "volume {name} needs filter {}, which no remaining node could run for it; see `weft filter list`",
+                        filter.title()
+                    )
+                })
+            }
+        })
     }
 
     /// Returns the drives that a volume of `owner` could not use. If its owner stops, any other node may take it over.

@@ -82,7 +82,7 @@ impl Client {
     /// Makes a node a witness, which only votes, or an ordinary node again.
     ///
     /// # Errors
-    /// If the node has drives or guests, or a volume is pinned to it.
+    /// If the node has drives or guests, a volume is pinned to it, or no other node has a key that a volume needs.
     pub async fn set_witness(&self, name: &str, witness: bool) -> Result<NodeInfo> {
         let details = self.node(name).await?;
         let guest = details.live.and_then(|agent| agent.guests().into_keys().next());
@@ -92,6 +92,9 @@ impl Client {
             return Err(Error::refused(message).with_hint("detach it first"));
         }
         let node = details.node.id;
+        if witness && !details.node.witness {
+            self.check_not_last_key_holder(&self.map().await?, node).await?;
+        }
         self.propose(PlacementCommand::SetWitness { node, witness }.into())
             .await?;
         Ok(NodeInfo {
@@ -103,11 +106,12 @@ impl Client {
     /// Removes a node and its drives from the cluster.
     ///
     /// # Errors
-    /// `Refused` if the node owns a volume, one of its drives holds data, or the Raft group needs its vote.
+    /// `Refused` if the node owns a volume, one of its drives holds data, the Raft group needs its vote, or no other node has a key that a volume needs.
     pub async fn remove_node(&self, name: &str) -> Result<Removed> {
         let map = self.map().await?;
         let node = node_named(&map, name)?.id;
         quorum::check_removal(&map, &self.metadata_status().await?, node)?;
+        self.check_not_last_key_holder(&map, node).await?;
         self.propose(Command::RemoveNode { node }).await?;
         Ok(Removed {
             name: name.to_owned(),

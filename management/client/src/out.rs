@@ -22,6 +22,9 @@ pub struct Marked {
     pub drives_down: Vec<String>,
     /// Whether the operation changed anything.
     pub changed: bool,
+    /// The protection or retention that volumes have lost beyond what the change asked for.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 impl Marked {
@@ -32,6 +35,7 @@ impl Marked {
             drives: found.drives.iter().map(|drive| drive.name.clone()).collect(),
             drives_down: down.map(|drive| drive.name.clone()).collect(),
             changed,
+            warnings: Vec::new(),
         }
     }
 }

@@ -19,6 +19,7 @@ pub(crate) struct Plan<'a> {
     /// The object in messages, such as `volume db`.
     object: String,
     steps: Vec<Step>,
+    has_consent: bool,
 }
 
 /// Added to an error that comes after a change.
@@ -39,8 +40,11 @@ enum Outcome {
 }
 
 impl Client {
-    /// Checks all commands of `plan`, and then proposes them.
-    pub(crate) async fn execute(&self, plan: Plan<'_>) -> Result<()> {
+    /// Checks all commands of `plan`, and then proposes them. Returns a warning for each lowering of protection or retention,
+    /// which the caller has consented to or which a cluster below level 8 does not refuse.
+    pub(crate) async fn execute(&self, mut plan: Plan<'_>) -> Result<Vec<String>> {
+        plan.has_consent = self.allows_less_protection;
+        let lowered = plan.map.lowered_by(plan.steps.iter().map(|step| &step.command));
         let role = self.role(plan.map);
         let propose = |command| async move {
             match self.metadata.propose(command).await {
@@ -48,7 +52,8 @@ impl Client {
                 result => self.explain(result).await,
             }
         };
-        plan.execute(role.as_ref(), propose).await
+        plan.execute(role.as_ref(), propose).await?;
+        Ok(lowered.iter().map(ToString::to_string).collect())
     }
 
     /// Returns the role in the certificate with which `map` was read. A volume operator's map has only its own pools.
@@ -71,6 +76,7 @@ impl<'a> Plan<'a> {
             map,
             object,
             steps: Vec::new(),
+            has_consent: false,
         }
     }
 
@@ -104,10 +110,12 @@ impl<'a> Plan<'a> {
             self.check_rights(role)?;
             self.dry_run(role)?;
         }
+        let has_consent = self.has_consent;
+        let command_of = |step: &Step| step.command(map, has_consent);
         for entry in self.steps.chunk_by_mut(|step, _| is_predictable(step)) {
             let command = match &*entry {
-                [step] => step.command.clone(),
-                steps => Command::Batch(steps.iter().map(|step| step.command.clone()).collect()),
+                [step] => command_of(step),
+                steps => Command::Batch(steps.iter().map(command_of).collect()),
             };
             let reply = propose(command).await;
             if let Err(error) = record_outcomes(map, entry, reply) {
@@ -141,9 +149,10 @@ impl<'a> Plan<'a> {
         let mut state = ClusterState::default();
         state.map = self.map.clone();
         for step in &self.steps {
+            let command = step.command(self.map, self.has_consent);
             let admitted = match role {
-                Some(role) => state.map.admit(role, step.command.clone()),
-                None => Ok(step.command.clone()),
+                Some(role) => state.map.admit(role, command),
+                None => Ok(command),
             };
             let applied = admitted.and_then(|command| state.apply(command).accepted());
             applied.map_err(|refusal| step.explain(&refusal, self.map))?;
@@ -194,6 +203,15 @@ fn record_outcomes(map: &ClusterMap, steps: &mut [Step], reply: Result<Reply>) -
 }
 
 impl Step {
+    fn command(&self, map: &ClusterMap, has_consent: bool) -> Command {
+        let command = self.command.clone();
+        if has_consent {
+            command.with_consent(map)
+        } else {
+            command
+        }
+    }
+
     fn explain(&self, refusal: &Refusal, map: &ClusterMap) -> Error {
         if let Command::SetGeometry { volume, geometry } = &self.command
             && let Refusal::TooFewDomains { available, .. } = refusal

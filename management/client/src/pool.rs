@@ -204,6 +204,9 @@ pub struct ChangedPool {
     /// As [`PoolStatus::too_few_domains`](crate::PoolStatus::too_few_domains).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub too_few_domains: Option<String>,
+    /// The protection or retention that volumes have lost beyond what the change asked for.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// A pool that was deleted.
@@ -367,7 +370,7 @@ impl Client {
         change.geometry.map_or(Ok(()), validate::geometry)?;
         let map = self.map().await?;
         let mut pool = pool_named(&map, name)?.clone();
-        self.execute(change.plan(&map, &pool)?).await?;
+        let warnings = self.execute(change.plan(&map, &pool)?).await?;
         if change.classes.is_some() {
             pool = pool_named(
                 &self.map().await.map_err(|error| error.with_detail(APPLIED))?,
@@ -387,6 +390,7 @@ impl Client {
             volumes_unchanged: volumes.filter(|volume| volume.geometry != geometry).count(),
             too_few_domains: refusal::unusable_default(&map, &pool).map(|error| error.to_string()),
             pool: pool.name,
+            warnings,
         })
     }
 

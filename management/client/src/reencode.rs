@@ -1,13 +1,12 @@
 //! Changing the erasure code of a volume that is in use, and the progress of that or of a move to another pool.
 
 use serde::Serialize;
-use weft_proto::band::{Band, Geometry, Tier};
-use weft_state::ClusterMap;
+use weft_proto::band::Geometry;
 use weft_state::map::Volume;
 
 use crate::text::as_display;
 use crate::volume::volume_named;
-use crate::{Client, Result, VolumeChange, rebuild};
+use crate::{Client, GapInfo, Result, VolumeChange, protection, rebuild};
 
 /// A volume whose erasure code was set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -27,7 +26,7 @@ pub struct ChangedGeometry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct ReencodeProgress {
-    /// Whether no data is left in an earlier erasure code or pool.
+    /// Whether all data is as safe as the new erasure code promises, and none is left in an earlier code or pool.
     pub done: bool,
     /// The erasure code that the data is re-encoded to.
     #[serde(serialize_with = "as_display")]
@@ -36,6 +35,9 @@ pub struct ReencodeProgress {
     pub remaining_bytes: u64,
     /// Why it cannot finish at the moment.
     pub blocked: Option<String>,
+    /// The data that lies outside the volume's own bands in its pool: in a fast pool, a base or a store.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub elsewhere: Vec<String>,
 }
 
 impl Client {
@@ -63,63 +65,28 @@ impl Client {
         })
     }
 
-    /// Returns how far the re-encoding of a volume is, or its move to another pool.
+    /// Returns how far the re-encoding of a volume is, or its move to another pool. The work is done when all data of the
+    /// volume, in whichever pool, base or store, is as the volume's settings promise.
     pub async fn reencode_progress(&self, name: &str) -> Result<ReencodeProgress> {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
-        let mut progress = self.own_reencode_progress(&map, volume).await?;
-        // Its shared blocks have the store's parity, which the next pass raises.
-        let holds = volume.services.sharing.holds.iter();
-        if let Some(store) = holds.filter_map(|hold| map.volumes.get(&hold.volume)).next() {
-            let shared = self.own_reencode_progress(&map, store).await?;
-            let is_weaker = shared.ec.m < progress.ec.m;
-            progress.done &= shared.done && !is_weaker;
-            progress.remaining_bytes += shared.remaining_bytes;
-            let is_idle = store.services.store.as_ref().is_some_and(|store| !store.is_due);
-            let reason = format!(
-                "its shared blocks have {}; see `weft volume set {} --ec {}`",
-                shared.ec, store.name, progress.ec
-            );
-            progress.blocked = progress
-                .blocked
-                .or(shared.blocked)
-                .or((is_weaker && is_idle).then_some(reason));
-        }
-        Ok(progress)
-    }
-
-    async fn own_reencode_progress(&self, map: &ClusterMap, volume: &Volume) -> Result<ReencodeProgress> {
-        let bands = self
-            .explain(self.metadata.bands(volume.id).await)
-            .await?
-            .unwrap_or_default();
-        let ec = volume.next_geometry.unwrap_or(volume.geometry);
-        // A later band can be narrower than the volume, after an outage. That is not part of this change.
-        let is_earlier = |band: &Band| {
-            volume.next_geometry.is_some() || volume.geometry_since.is_some_and(|since| band.epoch < since)
+        let health = self.assessment(&map).await?;
+        let protection = self.protection(&map, &health, volume).await?;
+        let gaps = Vec::from_iter(protection.open_gaps());
+        let of_gap = gaps.iter().find(|gap| gap.is_blocked()).map(|gap| {
+            let gap = GapInfo::new(&map, volume, &protection, gap);
+            format!("blocked: {}; {}", gap.message, gap.action)
+        });
+        let holds_data_left = |other: &Volume| {
+            gaps.iter()
+                .any(|gap| gap.remaining_bytes > 0 && [volume.id, gap.holder].contains(&other.id))
         };
-        // As it is from its next epoch on.
-        let mut next = volume.clone();
-        next.pool = volume.next_placement().pool;
-        next.tiers.fast = map.next_fast_tier(volume);
-        next.tiers.is_displaced |= map.awaits_epoch(volume);
-        let left = bands.iter().filter(|band| match map.tier_of(&next, band) {
-            Some(Tier::Capacity) => band.geometry != ec && is_earlier(band),
-            Some(Tier::Fast) => false,
-            None => true,
-        });
-        let remaining_bytes = left
-            .map(|band| band.chunk_size.bytes() * u64::from(band.geometry.n()))
-            .sum();
-        let health = self.assessment(map).await?;
-        let blocked = rebuild::blocked(map, &health, |other, _| {
-            other.id == volume.id && remaining_bytes > 0
-        });
         Ok(ReencodeProgress {
-            done: remaining_bytes == 0 && !map.awaits_epoch(volume) && !volume.tiers.is_displaced,
-            ec,
-            remaining_bytes,
-            blocked,
+            done: gaps.is_empty(),
+            ec: volume.next_placement().geometry,
+            remaining_bytes: gaps.iter().map(|gap| gap.remaining_bytes).sum(),
+            blocked: of_gap.or_else(|| rebuild::blocked(&map, &health, |other, _| holds_data_left(other))),
+            elsewhere: protection::other_holders(&map, volume, &health),
         })
     }
 }

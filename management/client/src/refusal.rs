@@ -4,10 +4,11 @@ use weft_proto::band::Geometry;
 use weft_state::capacity::recommended_geometry;
 use weft_state::command::Refusal;
 use weft_state::map::{DomainLevel, Pool};
+use weft_state::model::Operation;
 use weft_state::rule::EXPOSED_SERVERS_MAX;
 use weft_state::{ClusterMap, Feature};
 
-use crate::{Error, format_bytes, format_count, view};
+use crate::{Error, format_bytes, format_count, format_names, view};
 
 /// Converts a refusal into an error, taking names from `map`.
 pub(crate) fn to_error(refusal: &Refusal, map: &ClusterMap) -> Error {
@@ -34,6 +35,9 @@ pub(crate) fn to_error(refusal: &Refusal, map: &ClusterMap) -> Error {
             let size = format_bytes(*used_mib << 20);
             Error::refused(format!("drive {name} holds {size} of volume data"))
                 .with_hint(how_to_empty("drive", &name, in_service))
+        }
+        Refusal::PoolInUse { pool, .. } => {
+            pool_in_use(map, pool).unwrap_or_else(|| Error::refused(refusal.to_string()))
         }
         Refusal::WouldNotFit {
             pool,
@@ -64,6 +68,35 @@ pub(crate) fn to_error(refusal: &Refusal, map: &ClusterMap) -> Error {
         )),
         refusal => Error::refused(refusal.to_string()),
     }
+}
+
+/// Names the volumes that keep a pool from being deleted. Lists do not show the volumes in the trash.
+fn pool_in_use(map: &ClusterMap, name: &str) -> Option<Error> {
+    let pool = map.pool_named(name)?.id;
+    let volumes = Vec::from_iter(
+        map.volumes_for(Operation::Count)
+            .filter(|volume| volume.pool == pool),
+    );
+    let names = Vec::from_iter(volumes.iter().map(|volume| volume.name.as_str()));
+    let first = volumes
+        .iter()
+        .min_by_key(|volume| volume.allows(Operation::Untrash))?;
+    let hint = match map.clones_of(first.id, None).next() {
+        _ if !first.allows(Operation::Untrash) => "delete them first".to_owned(),
+        Some(clone) => format!(
+            "{} was deleted, and stays for its clone {1}; run `weft volume flatten {1}`, or delete that clone",
+            first.name, clone.name
+        ),
+        None => format!("{0} is in the trash; run `weft trash purge {0}`", first.name),
+    };
+    let count = format_count(names.len(), "volume");
+    Some(
+        Error::refused(format!(
+            "pool {name} still has {count} ({})",
+            format_names(&names)
+        ))
+        .with_hint(hint),
+    )
 }
 
 /// For refusals that name no node or drive, such as that of [`ClusterMap::require`]. Others get IDs in place of names.

@@ -1,5 +1,7 @@
 //! Scrubs: passes that verify every shard of a volume, and repair damaged ones.
 
+use std::collections::BTreeSet;
+
 use schemars::JsonSchema;
 use serde::Serialize;
 use weft_proto::id::VolumeId;
@@ -47,7 +49,7 @@ pub struct StartedScrub {
 }
 
 impl Client {
-    /// Starts a pass over each of the named volumes, or over all volumes if there are no names. It replaces a periodic
+    /// Starts a pass over each of the named volumes and over their bases and stores, or over all volumes if there are no names. It replaces a periodic
     /// pass in progress.
     ///
     /// # Errors
@@ -93,7 +95,7 @@ impl Client {
         Err(Error::refused("periodic scrubs kept starting at the same time").with_hint("try again"))
     }
 
-    /// Returns the scrub passes of the named volumes, or of all volumes if there are no names.
+    /// Returns the scrub passes of the named volumes and of their bases and stores, or of all volumes if there are no names.
     pub async fn scrub_status(&self, names: &[String]) -> Result<Vec<ScrubStatus>> {
         let map = self.map().await?;
         let status = |volume: &Volume| ScrubStatus {
@@ -106,10 +108,18 @@ impl Client {
     }
 }
 
+/// Returns the named volumes with the bases and stores that hold their data, or all volumes if there are no names.
 fn select<'a>(map: &'a ClusterMap, names: &[String]) -> Result<Vec<&'a Volume>> {
-    names
-        .iter()
-        .try_for_each(|name| volume_named(map, name).map(drop))?;
-    let is_selected = |volume: &&Volume| names.is_empty() || names.contains(&volume.name);
+    let mut selected = BTreeSet::new();
+    for name in names {
+        let volume = volume_named(map, name)?;
+        selected.insert(volume.id);
+        selected.extend(
+            map.all_sources(volume)
+                .iter()
+                .map(|source| source.snapshot.volume),
+        );
+    }
+    let is_selected = |volume: &&Volume| names.is_empty() || selected.contains(&volume.id);
     Ok(map.existing_volumes().filter(is_selected).collect())
 }

@@ -6,9 +6,8 @@ use std::num::IntErrorKind;
 use std::path::Path;
 
 use weft_proto::band::{DATA_SHARDS_MAX, Geometry, PARITY_SHARDS_MAX};
-use weft_proto::units::MIB;
 
-use crate::{Error, Result, parse};
+use crate::{Error, Result, VolumeOptions, parse};
 
 /// Maximum length of a node, rack, pool or volume name, in bytes. Every NQN built from such a name fits its limit.
 pub const NAME_BYTES_MAX: usize = weft_state::names::NAME_BYTES_MAX;
@@ -48,22 +47,25 @@ fn is_host_and_port(address: &str) -> bool {
 
 /// Checks that a volume size is a positive multiple of 1 MiB.
 pub fn volume_size(bytes: u64) -> Result<()> {
-    if bytes > 0 && bytes.is_multiple_of(MIB) {
-        return Ok(());
-    }
-    Err(Error::invalid(format!(
-        "a volume size of {bytes} bytes is invalid: use a positive multiple of 1 MiB"
-    )))
+    options(|options| options.size_bytes = Some(bytes))
 }
 
 /// Checks a logical block size.
 pub fn block_size(bytes: u32) -> Result<()> {
-    match bytes {
-        512 | 4096 => Ok(()),
-        _ => Err(Error::invalid(format!(
-            "a block size of {bytes} bytes is invalid: use 512 or 4096"
-        ))),
-    }
+    options(|options| options.block_bytes = Some(bytes))
+}
+
+/// Checks the settings of a volume that `set` chooses.
+pub(crate) fn options(set: impl FnOnce(&mut VolumeOptions)) -> Result<()> {
+    let mut options = VolumeOptions::default();
+    set(&mut options);
+    options.check().map_err(|invalid| {
+        let error = Error::invalid(invalid.message);
+        match invalid.hint {
+            Some(hint) => error.with_hint(hint),
+            None => error,
+        }
+    })
 }
 
 /// Checks the number of Raft voters.
@@ -89,19 +91,10 @@ pub fn geometry(geometry: Geometry) -> Result<()> {
 
 /// Checks a volume's erasure code. `K+0` is valid only with `no_redundancy`, by which the user accepts its risk.
 pub fn volume_geometry(geometry: Geometry, no_redundancy: bool) -> Result<()> {
-    let has_no_parity = geometry.m == 0 && Geometry::with_optional_parity(geometry.k, 0).is_some();
-    match (has_no_parity, no_redundancy) {
-        (true, true) => Ok(()),
-        (true, false) => Err(Error::invalid(format!(
-            "erasure code {geometry} has no parity, so the loss of any one of its drives destroys the volume, and \
-             every restart of a server interrupts it"
-        ))
-        .with_hint("add --no-redundancy if that is acceptable")),
-        (false, true) if geometry.m > 0 => Err(Error::invalid(format!(
-            "erasure code {geometry} has parity, which contradicts --no-redundancy"
-        ))),
-        (false, _) => self::geometry(geometry),
-    }
+    options(|options| {
+        options.geometry = Some(geometry);
+        options.no_redundancy = no_redundancy;
+    })
 }
 
 /// Returns a path as text. gRPC and JSON carry only UTF-8.
@@ -114,6 +107,8 @@ pub fn path(path: &Path) -> Result<&str> {
 mod tests {
     use std::ffi::OsStr;
     use std::os::unix::ffi::OsStrExt as _;
+
+    use weft_proto::units::MIB;
 
     use super::*;
 

@@ -12,7 +12,7 @@ use weft_proto::filter::FilterSpec;
 use weft_proto::nqn::Nqn;
 use weft_state::command::{NewVolume, Refusal};
 use weft_state::health::ClusterHealth;
-use weft_state::labels::{self, Labels};
+use weft_state::labels::Labels;
 use weft_state::map::{Phase, Presentation, Volume};
 use weft_state::model::{Kind, Operation};
 use weft_state::redundancy::VolumeHealth;
@@ -26,8 +26,8 @@ use crate::plan::Plan;
 use crate::pool::pool_named;
 use crate::text::as_display;
 use crate::{
-    Client, Error, Result, TrashedVolume, VolumeChange, VolumeInfo, connect_lines, guest, parse, refusal,
-    validate, view,
+    Client, Error, ExtraOptions, Result, TrashedVolume, VolumeChange, VolumeInfo, VolumeOptions,
+    connect_lines, guest, parse, refusal, validate, view,
 };
 
 /// A volume to create.
@@ -56,29 +56,8 @@ pub struct VolumeSpec {
     pub labels: Labels,
     /// The volume's filters. The first filter is nearest to the host.
     pub filters: Vec<FilterSpec>,
-}
-
-/// The settings that a user may choose for a volume with a source: a snapshot, an image or a backup. The fields are
-/// described at [`VolumeSpec`]. A field that is not set comes from the source.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct VolumeOptions {
-    /// The volume's size.
-    pub size_bytes: Option<u64>,
-    /// The volume's pool.
-    pub pool: Option<String>,
-    /// The volume's erasure code.
-    pub geometry: Option<Geometry>,
-    /// Whether `geometry` may be `K+0`.
-    pub no_redundancy: bool,
-    /// Whether the volume is encrypted even if its source is not.
-    pub encrypt: bool,
-    /// The volume's compression.
-    pub compression: Option<Compression>,
-    /// The volume's labels. The source's labels are not inherited.
-    pub labels: Labels,
-    /// Filters to add above the source's filters.
-    pub filters: Vec<FilterSpec>,
+    /// The further settings.
+    pub extra: ExtraOptions,
 }
 
 impl VolumeSpec {
@@ -97,24 +76,52 @@ impl VolumeSpec {
             compression: None,
             labels: Labels::new(),
             filters: Vec::new(),
+            extra: ExtraOptions::default(),
         }
+    }
+
+    /// Returns the settings for a volume that has `options`, and otherwise the defaults of [`Self::new`].
+    #[must_use]
+    pub fn with_options(name: impl Into<String>, options: VolumeOptions) -> Self {
+        let defaults = Self::new(name, 0);
+        Self {
+            size_bytes: options.size_bytes.unwrap_or(defaults.size_bytes),
+            pool: options.pool.unwrap_or(defaults.pool),
+            geometry: options.geometry,
+            no_redundancy: options.no_redundancy,
+            block_bytes: options.block_bytes.unwrap_or(defaults.block_bytes),
+            encrypt: options.encrypt,
+            compression: options.compression,
+            labels: options.labels,
+            filters: options.filters,
+            extra: options.extra,
+            ..defaults
+        }
+    }
+
+    fn options(&self) -> VolumeOptions {
+        let mut options = VolumeOptions::default();
+        options.size_bytes = Some(self.size_bytes);
+        options.pool = Some(self.pool.clone());
+        options.geometry = self.geometry;
+        options.no_redundancy = self.no_redundancy;
+        options.block_bytes = Some(self.block_bytes);
+        options.encrypt = self.encrypt;
+        options.compression = self.compression;
+        options.labels.clone_from(&self.labels);
+        options.filters.clone_from(&self.filters);
+        options.extra = self.extra.clone();
+        options
     }
 
     /// Overrides the fields that are set in `options`. Labels and filters are added to the existing ones.
     pub fn apply(&mut self, options: &VolumeOptions) {
-        if let Some(pool) = options.pool.clone().filter(|pool| *pool != self.pool) {
-            (self.pool, self.geometry, self.no_redundancy) = (pool, None, false);
-        }
-        if options.geometry.is_some() {
-            (self.geometry, self.no_redundancy) = (options.geometry, options.no_redundancy);
-        }
-        self.size_bytes = options.size_bytes.unwrap_or(self.size_bytes);
-        self.encrypt |= options.encrypt;
-        self.compression = options.compression.or(self.compression);
-        self.labels.extend(options.labels.clone());
-        let is_new = |new: &&FilterSpec| self.filters.iter().all(|own| own.to_string() != new.to_string());
-        let added = Vec::from_iter(options.filters.iter().filter(is_new).cloned());
-        self.filters.splice(..0, added);
+        let mut combined = self.options();
+        combined.overlay(options);
+        *self = Self {
+            allowed_hosts: std::mem::take(&mut self.allowed_hosts),
+            ..Self::with_options(&self.name, combined)
+        };
     }
 
     /// Builds the argument of [`Command::CreateVolume`], with a random UUID, for callers that propose it themselves.
@@ -123,14 +130,9 @@ impl VolumeSpec {
     /// `Invalid` for a malformed field. `NotFound` if `map` does not have the pool.
     pub fn resolve(&self, map: &ClusterMap) -> Result<NewVolume> {
         validate::name("volume name", &self.name)?;
-        validate::volume_size(self.size_bytes)?;
-        validate::block_size(self.block_bytes)?;
-        labels::check(&self.labels).map_err(Error::invalid)?;
-        if let Some(geometry) = self.geometry {
-            validate::volume_geometry(geometry, self.no_redundancy)?;
-            if geometry.m == 0 {
-                map.require(Feature::NoParity)?;
-            }
+        validate::options(|options| *options = self.options())?;
+        if self.geometry.is_some_and(|geometry| geometry.m == 0) {
+            map.require(Feature::NoParity)?;
         }
         let hosts = self.allowed_hosts.iter().map(|host| parse::nqn(host.as_str()));
         Ok(NewVolume {
@@ -151,6 +153,7 @@ impl VolumeSpec {
                 .filter(|wanted| !wanted.is_off() || map.supports(Feature::Compression)),
             labels: self.labels.clone(),
             filters: crate::filters::resolve(map, &self.filters)?,
+            extra: self.extra.clone(),
         })
     }
 }

@@ -13,7 +13,7 @@ use weft_state::{ClusterMap, Command, Feature};
 use crate::plan::{APPLIED, Plan};
 use crate::pool::pool_named;
 use crate::volume::volume_named;
-use crate::{Client, Error, QosChange, Result, VolumeDetails, validate, view};
+use crate::{Client, Error, ExtraOptions, QosChange, Result, VolumeDetails, validate, view};
 
 /// The settings of a volume to change. The default changes nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,6 +39,8 @@ pub struct VolumeChange {
     pub unpin: bool,
     /// The labels to set or remove. The others stay.
     pub labels: LabelChanges,
+    /// The further settings.
+    pub extra: ExtraOptions,
 }
 
 /// A volume that was changed, with the values that the [`VolumeChange`] does not tell.
@@ -62,6 +64,8 @@ pub struct ChangedVolume {
     pub unpinned_from: Option<String>,
     /// Its labels after the change.
     pub labels: Labels,
+    /// The protection or retention that volumes have lost beyond what the change asked for.
+    pub warnings: Vec<String>,
 }
 
 impl Client {
@@ -72,12 +76,14 @@ impl Client {
     ///
     /// # Errors
     /// `Invalid` for a malformed value. `Refused` if the caller's role, or the cluster's level or state, forbids a
-    /// setting.
+    /// setting, and without [consent](Client::allowing_less_protection) if a volume would lose protection or retention.
     pub async fn change_volume(&self, name: &str, change: &VolumeChange) -> Result<ChangedVolume> {
         change.validate()?;
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
-        self.execute(change.plan(&map, volume)?).await?;
+        let mut warnings = self.execute(change.plan(&map, volume)?).await?;
+        let labels = labels::changed(&volume.services.labels, &change.labels);
+        warnings.extend(ended_backups(&map, volume, &labels));
         let unpinned_from = volume.pinned.filter(|_| change.unpin);
         Ok(ChangedVolume {
             id: volume.id,
@@ -89,7 +95,8 @@ impl Client {
             destination: change
                 .destination(&map, volume)?
                 .map(|to| (view::pool_name(&map, to.pool), to.geometry)),
-            labels: labels::changed(&volume.services.labels, &change.labels),
+            labels,
+            warnings,
             unpinned_from: unpinned_from.map(|node| view::node_name(&map, node)),
         })
     }
@@ -109,6 +116,23 @@ impl Client {
     }
 }
 
+/// Names the repositories to which no schedule backs `volume` up once it has `labels`.
+fn ended_backups(map: &ClusterMap, volume: &Volume, labels: &Labels) -> Vec<String> {
+    let mut relabelled = volume.clone();
+    relabelled.services.labels.clone_from(labels);
+    let after = map.backup_schedules(&relabelled);
+    let before = map.backup_schedules(volume).into_keys();
+    before
+        .filter(|repository| !after.contains_key(repository))
+        .map(|repository| {
+            format!(
+                "volume {} gets no more backups in repository {repository}",
+                volume.name
+            )
+        })
+        .collect()
+}
+
 impl VolumeChange {
     /// Checks the values that do not depend on the volume.
     fn validate(&self) -> Result<()> {
@@ -121,12 +145,12 @@ impl VolumeChange {
                     .with_hint("give neither"),
             );
         }
-        if let Some(size_bytes) = self.size_bytes {
-            validate::volume_size(size_bytes)?;
-        }
-        if let Some(geometry) = self.geometry {
-            validate::volume_geometry(geometry, self.no_redundancy)?;
-        }
+        validate::options(|options| {
+            options.size_bytes = self.size_bytes;
+            options.geometry = self.geometry;
+            options.no_redundancy = self.no_redundancy;
+            options.extra = self.extra.clone();
+        })?;
         for (key, value) in &self.labels {
             labels::check_key(key).map_err(Error::invalid)?;
             labels::check_value(value.as_deref().unwrap_or_default()).map_err(Error::invalid)?;
@@ -194,6 +218,10 @@ impl VolumeChange {
         if !self.labels.is_empty() {
             let changes = self.labels.clone();
             plan.add("labels", LabelCommand::Change { volume, changes });
+        }
+        if !self.extra.is_empty() {
+            let chosen = self.extra.clone();
+            plan.add("options", ServiceCommand::SetExtraOptions { volume, chosen });
         }
         if self.unpin && current.pinned.is_some() {
             plan.add("pin", Command::SetPin { volume, node: None });

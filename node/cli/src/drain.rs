@@ -4,6 +4,7 @@ use clap::Args;
 use serde::Serialize;
 use weft_client::{DrainProgress, Marked, Target, format_count};
 
+use super::options::{ConsentArgs, warn};
 use super::wait::{Progress, Wait, WaitArgs};
 use super::{Result, Session};
 
@@ -15,6 +16,8 @@ pub(crate) struct DrainArgs {
     /// Cancel the drain.
     #[arg(long, conflicts_with_all = ["wait", "timeout"])]
     pub(crate) cancel: bool,
+    #[command(flatten)]
+    pub(crate) consent: ConsentArgs,
 }
 
 /// The result of `drain`.
@@ -69,7 +72,8 @@ impl Session {
             });
             return Ok(());
         }
-        let started = client.drain(target).await?;
+        let started = args.consent.client(client).drain(target).await?;
+        warn(&started.warnings);
         self.output.note(&format!("draining {target}\n"));
         if !started.drives_down.is_empty() {
             self.output.note(&format!(

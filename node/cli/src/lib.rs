@@ -28,6 +28,7 @@ mod meter;
 pub mod metrics;
 mod mount;
 mod node;
+mod options;
 mod output;
 mod pool;
 mod rebuild;

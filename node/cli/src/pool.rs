@@ -13,6 +13,7 @@ use weft_state::map::{DomainLevel, DriveClass};
 use weft_state::services::format_interval;
 
 use super::drive::CLASSES;
+use super::options::{ConsentArgs, warn};
 use super::values::{one_of, parse_geometry, parse_period, parse_size_limit};
 use super::volume::CODECS;
 use super::{Result, Session};
@@ -119,6 +120,8 @@ pub(crate) enum PoolCommand {
         /// into each volume, if the pool has room.
         #[arg(long, value_name = "SWITCH", value_parser = one_of([("on", true), ("off", false)]))]
         dedup: Option<bool>,
+        #[command(flatten)]
+        consent: ConsentArgs,
     },
     /// Delete a pool that has no volumes.
     Delete {
@@ -181,6 +184,7 @@ impl Session {
                 tiers,
                 no_fast_pool,
                 dedup,
+                consent,
             } => {
                 let mut change = PoolChange::default();
                 change.dedup = dedup;
@@ -193,7 +197,7 @@ impl Session {
                 change.compression = compression;
                 change.domain = domain;
                 change.shards_per_domain = shards_per_domain;
-                self.set_pool(&pool, &change).await?;
+                self.set_pool(&pool, &change, consent).await?;
             }
             PoolCommand::Delete { pool } => {
                 self.output
@@ -250,8 +254,9 @@ impl Session {
         Ok(())
     }
 
-    async fn set_pool(&self, pool: &str, change: &PoolChange) -> Result<()> {
-        let changed = self.client.change_pool(pool, change).await?;
+    async fn set_pool(&self, pool: &str, change: &PoolChange, consent: ConsentArgs) -> Result<()> {
+        let changed = consent.client(&self.client).change_pool(pool, change).await?;
+        warn(&changed.warnings);
         let mut result = json!({ "pool": pool });
         let mut text = String::new();
         if let Some(ec) = change.geometry {

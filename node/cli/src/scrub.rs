@@ -16,7 +16,7 @@ use super::{Failure, Result, Session};
 pub(crate) enum ScrubCommand {
     /// Verify volumes now. With --wait, exits with 1 if damage is found that cannot be repaired.
     Start {
-        /// Volume names. Default: all volumes.
+        /// Volume names. Their bases and stores are verified too. Default: all volumes.
         #[arg(value_name = "VOLUME")]
         volumes: Vec<String>,
         #[command(flatten)]

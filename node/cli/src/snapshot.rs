@@ -2,16 +2,15 @@
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use weft_client::{ByteRange, Reference, SnapshotInfo, VolumeOptions, format_bytes, format_count};
-use weft_proto::band::Geometry;
-use weft_proto::compression::Compression;
+use weft_client::{ByteRange, Reference, SnapshotInfo, format_bytes, format_count};
 use weft_state::labels::Selector;
 
+use weft_state::model::Cause;
+
 use super::exit::Exit;
+use super::options::{FlattenArgs, NewVolumeArgs, warn};
 use super::output::{self, or_dash, timestamp};
 use super::snapshot_schedule::ScheduleCommand;
-use super::values::{one_of, parse_size, parse_volume_geometry};
-use super::volume::{CODECS, LabelArgs};
 use super::wait::{Progress, Wait, WaitArgs};
 use super::{Failure, Result, Session};
 
@@ -92,33 +91,6 @@ pub(crate) enum SnapshotCommand {
     Schedule(ScheduleCommand),
 }
 
-/// What a clone or an import can be given.
-#[derive(Debug, Args)]
-pub(crate) struct NewVolumeArgs {
-    /// Size, if it is to be larger than its source; a multiple of 1 MiB.
-    #[arg(long, value_parser = parse_size)]
-    pub(crate) size: Option<u64>,
-    /// Pool name. Default: that of a clone's source, otherwise `default`.
-    #[arg(long)]
-    pub(crate) pool: Option<String>,
-    /// Erasure code, such as 4+2. Default: that of a clone's source in its pool, otherwise the pool's.
-    #[arg(long, value_name = "K+M", value_parser = parse_volume_geometry)]
-    pub(crate) ec: Option<Geometry>,
-    /// Allow --ec K+0 (RAID 0), for scratch data: the loss of any one of its drives destroys the volume.
-    #[arg(long, requires = "ec")]
-    pub(crate) no_redundancy: bool,
-    /// Encrypt its data on the drives. A clone of an encrypted volume always is.
-    #[arg(long)]
-    pub(crate) encrypt: bool,
-    /// Compress its data. Default: as a clone's source does, otherwise the pool's.
-    #[arg(long, value_name = "CODEC", value_parser = one_of(CODECS))]
-    pub(crate) compression: Option<Compression>,
-    #[command(flatten)]
-    pub(crate) labels: LabelArgs,
-    #[command(flatten)]
-    pub(crate) filters: crate::filter::FilterArgs,
-}
-
 /// `weft volume clone …`
 #[derive(Debug, Args)]
 pub(crate) struct CloneArgs {
@@ -129,6 +101,8 @@ pub(crate) struct CloneArgs {
     pub(crate) name: String,
     #[command(flatten)]
     pub(crate) new: NewVolumeArgs,
+    #[command(flatten)]
+    pub(crate) flatten: FlattenArgs,
 }
 
 impl SnapshotName {
@@ -142,18 +116,6 @@ impl SnapshotName {
                 "name the snapshot once: VOLUME NAME, or VOLUME@NAME".to_owned(),
             )),
         }
-    }
-}
-
-impl NewVolumeArgs {
-    pub(super) fn options(self) -> VolumeOptions {
-        let mut options = VolumeOptions::default();
-        (options.size_bytes, options.pool, options.encrypt) = (self.size, self.pool, self.encrypt);
-        (options.geometry, options.no_redundancy) = (self.ec, self.no_redundancy);
-        options.compression = self.compression;
-        options.labels.extend(self.labels.label);
-        options.filters = self.filters.filter;
-        options
     }
 }
 
@@ -261,7 +223,13 @@ impl Session {
     }
 
     pub(super) async fn clone_volume(&self, args: CloneArgs) -> Result<()> {
-        let (CloneArgs { source, name, new }, client) = (args, &self.client);
+        let CloneArgs {
+            source,
+            name,
+            new,
+            flatten,
+        } = args;
+        let client = &self.client;
         let Reference {
             volume,
             snapshot: Some(snapshot),
@@ -275,6 +243,7 @@ impl Session {
         };
         let mut spec = client.clone_spec(volume, snapshot, &name).await?;
         spec.apply(&new.options());
+        flatten.set(&mut spec.extra);
         self.output
             .one(&client.clone_volume(volume, snapshot, &spec).await?, |cloned| {
                 format!(
@@ -282,7 +251,23 @@ impl Session {
                     format_bytes(cloned.bytes)
                 )
             });
+        self.warn_of_gaps(&name).await;
         Ok(())
+    }
+
+    /// Tells the user that data of a volume is less safe than its settings say, and what happens next.
+    pub(super) async fn warn_of_gaps(&self, name: &str) {
+        // The change has been made, so a failure here is not the command's.
+        let gaps = self
+            .client
+            .protection_of(name)
+            .await
+            .map(|protection| protection.gaps);
+        for gap in gaps.into_iter().flatten() {
+            if gap.at_risk || gap.cause == Cause::BaseInOtherPool {
+                warn(&[format!("volume {name}: {}; {}", gap.message, gap.action)]);
+            }
+        }
     }
 
     pub(super) async fn cancel_flatten(&self, name: &str) -> Result<()> {
@@ -295,6 +280,7 @@ impl Session {
                 };
                 format!("volume {name} {state}\n")
             });
+        self.warn_of_gaps(name).await;
         Ok(())
     }
 

@@ -14,7 +14,7 @@ use weft_transfer::image::{self, ImageSource};
 
 use super::exit::Exit;
 use super::meter::watch;
-use super::snapshot::NewVolumeArgs;
+use super::options::NewVolumeArgs;
 use super::values::one_of;
 use super::{Failure, Result, Session};
 

@@ -11,11 +11,13 @@ use weft_proto::band::Geometry;
 use weft_proto::compression::Compression;
 use weft_proto::nqn::Nqn;
 use weft_state::labels::{self, Labels, Selector};
+use weft_state::model::Cause;
 use weft_state::redundancy::VolumeHealth;
 use weft_state::services::Qos;
 
 use super::attach::{AttachArgs, AttachmentArgs};
 use super::mount::{MountArgs, UnmountArgs};
+use super::options::{ConsentArgs, FlattenArgs, warn};
 use super::output::{or_dash, table};
 use super::salvage::SalvageArgs;
 use super::snapshot::CloneArgs;
@@ -100,13 +102,13 @@ pub(crate) enum VolumeCommand {
         #[arg(long)]
         if_not_exists: bool,
     },
-    /// Create a volume that starts with the contents of a snapshot. Nothing is copied.
+    /// Create a volume that starts with the contents of a snapshot. Nothing is copied, unless the clone has more parity than the snapshot or is encrypted unlike it: Weft then flattens the clone in the background.
     Clone(CloneArgs),
     /// Make a clone independent of its snapshot, by copying the blocks that the clone still reads from the snapshot.
     Flatten {
         /// Volume name.
         name: String,
-        /// Stop flattening. The clone keeps its snapshot, and the blocks that were already copied.
+        /// Stop flattening. The clone keeps its snapshot, and the blocks that were already copied. If Weft had started the flattening, it does not start again.
         #[arg(long, conflicts_with = "wait")]
         cancel: bool,
         #[command(flatten)]
@@ -174,7 +176,7 @@ pub(crate) enum VolumeCommand {
 
 /// `weft volume set …`
 #[derive(Debug, Args)]
-#[command(group(clap::ArgGroup::new("change").args(["ec", "pool", "cancel_move", "unpin", "compression", "max_iops", "max_bandwidth", "burst", "weight", "label", "unlabel"]).required(true).multiple(true)))]
+#[command(group(clap::ArgGroup::new("change").args(["ec", "pool", "cancel_move", "unpin", "compression", "max_iops", "max_bandwidth", "burst", "weight", "label", "unlabel", "no_flatten"]).required(true).multiple(true)))]
 #[command(group(clap::ArgGroup::new("moves_data").args(["ec", "pool", "cancel_move"]).multiple(true)))]
 #[command(mut_arg("wait", |wait| wait.requires("moves_data")))]
 pub(crate) struct VolumeSetArgs {
@@ -206,6 +208,10 @@ pub(crate) struct VolumeSetArgs {
     /// Remove a label. Repeat the option, or separate several keys with commas.
     #[arg(long, value_name = "KEY", value_delimiter = ',')]
     pub(crate) unlabel: Vec<String>,
+    #[command(flatten)]
+    pub(crate) flatten: FlattenArgs,
+    #[command(flatten)]
+    pub(crate) consent: ConsentArgs,
     #[command(flatten)]
     pub(crate) wait: WaitArgs,
 }
@@ -332,8 +338,12 @@ impl Session {
                 .volume(name)
                 .await
                 .is_ok_and(|volume| volume.health >= Some(VolumeHealth::Unavailable));
-        let changed = client.change_volume(name, &change).await?;
+        let changed = args.consent.client(client).change_volume(name, &change).await?;
         self.output.note(&change_text(&change, &changed));
+        warn(&changed.warnings);
+        if change.geometry.is_some() || change.pool.is_some() || !change.extra.is_empty() {
+            self.warn_of_gaps(&changed.volume).await;
+        }
         if is_unavailable {
             eprintln!(
                 "weft: warning: volume {name} is unavailable, and is re-encoded only once it is served again; see `weft health`"
@@ -355,8 +365,12 @@ impl Session {
                     } else {
                         String::new()
                     };
+                    let exceptions = match progress.elsewhere.as_slice() {
+                        [] => String::new(),
+                        elsewhere => format!(", except {}", elsewhere.join(", and ")),
+                    };
                     self.output.note(&format!(
-                        "all data of volume {name} is {place}encoded as {}\n",
+                        "all data of volume {name} is {place}encoded as {}{exceptions}\n",
                         progress.ec
                     ));
                     break;
@@ -378,6 +392,7 @@ fn volume_change(args: &VolumeSetArgs) -> VolumeChange {
     change.no_redundancy = args.no_redundancy;
     change.compression = args.compression;
     change.unpin = args.unpin;
+    args.flatten.set(&mut change.extra);
     change.qos.max_iops = args.qos.max_iops;
     change.qos.max_bytes_per_second = args.qos.max_bandwidth.map(|mib| mib << 20);
     change.qos.burst_ms = args
@@ -427,6 +442,12 @@ fn change_json(change: &VolumeChange, changed: &ChangedVolume) -> Value {
     if !change.labels.is_empty() {
         result["labels"] = json!(changed.labels);
     }
+    if let (Value::Object(result), Value::Object(extra)) = (&mut result, json!(change.extra)) {
+        result.extend(extra);
+    }
+    if !changed.warnings.is_empty() {
+        result["warnings"] = json!(changed.warnings);
+    }
     result
 }
 
@@ -465,6 +486,9 @@ fn change_text(change: &VolumeChange, changed: &ChangedVolume) -> String {
             Some(labels) => format!("volume {name} has the labels {labels}\n"),
             None => format!("volume {name} has no labels\n"),
         };
+    }
+    if change.extra.no_flatten == Some(true) {
+        text += &format!("volume {name} is flattened only on request\n");
     }
     if change.unpin {
         text += &match &changed.unpinned_from {
@@ -535,6 +559,16 @@ fn compression_text(info: &VolumeInfo) -> String {
 
 fn geometry_state(details: &VolumeDetails) -> String {
     let geometry = details.volume.geometry;
+    let mut gaps = details
+        .info
+        .protection
+        .iter()
+        .flat_map(|protection| &protection.gaps);
+    match gaps.find(|gap| gap.at_risk).map(|gap| gap.cause) {
+        Some(Cause::WeakerBase) => return format!("{geometry} (weaker base)"),
+        Some(Cause::WeakerStore) => return format!("{geometry} (weaker store)"),
+        _ => {}
+    }
     match (details.volume.next_geometry, details.reencode_bytes) {
         (Some(next), _) => format!("{geometry} (changing to {next})"),
         (None, 0) => geometry.to_string(),
@@ -599,7 +633,25 @@ fn details_text(details: &VolumeDetails) -> String {
     } else {
         ""
     };
+    let protection = info.protection.as_ref();
+    let plain = if protection.is_some_and(|protection| !protection.encrypted) {
+        "; inherited data is not encrypted"
+    } else {
+        ""
+    };
     let used = [
+        (
+            "data in pools",
+            protection
+                .filter(|protection| protection.pools != [info.pool.clone()])
+                .map(|protection| protection.pools.join(", ")),
+        ),
+        (
+            "damage",
+            protection
+                .filter(|protection| protection.damaged)
+                .map(|_| "some blocks cannot be read; see `weft health`".to_owned()),
+        ),
         (
             "shared blocks",
             (info.shared_bytes > 0).then(|| format_bytes(info.shared_bytes)),
@@ -622,7 +674,7 @@ fn details_text(details: &VolumeDetails) -> String {
             services
                 .key
                 .as_ref()
-                .map(|key| format!("AES-256-XTS, under cluster key {}", key.cluster_key)),
+                .map(|key| format!("AES-256-XTS, under cluster key {}{plain}", key.cluster_key)),
         ),
         (
             "compression",
@@ -643,6 +695,8 @@ fn details_text(details: &VolumeDetails) -> String {
         used.into_iter()
             .filter_map(|(field, value)| Some(vec![field.into(), value?])),
     );
+    let gaps = protection.iter().flat_map(|protection| &protection.gaps);
+    rows.extend(gaps.map(|gap| vec!["gap".into(), format!("{}; {}", gap.message, gap.action)]));
     rows.extend(info.registrants.iter().map(|registrant| {
         let field = if registrant.holder { "holder" } else { "registrant" };
         vec![

@@ -1,0 +1,89 @@
+//! The options that several commands share: a new volume's settings, and the consent to less protection.
+
+use clap::Args;
+use weft_client::{Client, ExtraOptions, VolumeOptions};
+use weft_proto::band::Geometry;
+use weft_proto::compression::Compression;
+
+use crate::filter::FilterArgs;
+use crate::values::{one_of, parse_size, parse_volume_geometry};
+use crate::volume::{CODECS, LabelArgs};
+
+/// What a clone, an import or a restore can be given.
+#[derive(Debug, Args)]
+pub(crate) struct NewVolumeArgs {
+    /// Size, if the volume is to be larger than its source; a multiple of 1 MiB.
+    #[arg(long, value_parser = parse_size)]
+    size: Option<u64>,
+    /// Pool name. Default: that of a clone's source, otherwise `default`.
+    #[arg(long)]
+    pool: Option<String>,
+    /// Erasure code, such as 4+2. Default: that of a clone's source in its pool, otherwise the pool's.
+    #[arg(long, value_name = "K+M", value_parser = parse_volume_geometry)]
+    ec: Option<Geometry>,
+    /// Allow --ec K+0 (RAID 0), for scratch data: the loss of any one of the volume's drives destroys the volume.
+    #[arg(long, requires = "ec")]
+    no_redundancy: bool,
+    /// Encrypt the volume's data on the drives. A clone of an encrypted volume is always encrypted.
+    #[arg(long)]
+    encrypt: bool,
+    /// Compress the volume's data with this codec. Default: the source's codec, otherwise the pool's.
+    #[arg(long, value_name = "CODEC", value_parser = one_of(CODECS))]
+    compression: Option<Compression>,
+    #[command(flatten)]
+    labels: LabelArgs,
+    #[command(flatten)]
+    filters: FilterArgs,
+}
+
+impl NewVolumeArgs {
+    pub(crate) fn options(self) -> VolumeOptions {
+        let mut options = VolumeOptions::default();
+        options.size_bytes = self.size;
+        options.pool = self.pool;
+        options.geometry = self.ec;
+        options.no_redundancy = self.no_redundancy;
+        options.encrypt = self.encrypt;
+        options.compression = self.compression;
+        options.labels.extend(self.labels.label);
+        options.filters = self.filters.filter;
+        options
+    }
+}
+
+/// The options of `volume clone` and `volume set` for a clone's base.
+#[derive(Debug, Args)]
+pub(crate) struct FlattenArgs {
+    /// Let the clone keep reading from its base, even if the base has less parity, is not encrypted, or stays in the pool
+    /// that the clone leaves. Otherwise Weft flattens such a clone in the background.
+    #[arg(long)]
+    no_flatten: bool,
+}
+
+impl FlattenArgs {
+    pub(crate) fn set(&self, extra: &mut ExtraOptions) {
+        extra.no_flatten = self.no_flatten.then_some(true);
+    }
+}
+
+/// The option of commands that can make volumes less safe.
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct ConsentArgs {
+    /// Go on even if that makes a volume survive fewer failures, or keep fewer backups or a shorter time in the trash. Without
+    /// this option the command is refused, and names the volumes.
+    #[arg(long)]
+    allow_less_protection: bool,
+}
+
+impl ConsentArgs {
+    pub(crate) fn client(self, client: &Client) -> Client {
+        client.allowing_less_protection(self.allow_less_protection)
+    }
+}
+
+/// Prints the `warnings` of a change to standard error.
+pub(crate) fn warn(warnings: &[String]) {
+    for warning in warnings {
+        eprintln!("weft: warning: {warning}");
+    }
+}
