@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 use tokio::task::AbortHandle;
-use weft_client::{Client, Target};
+use weft_client::{Client, ScrubStatus, Target};
 use weft_transfer::Observer;
 
 use crate::failure::Result;
@@ -135,16 +135,13 @@ impl Work {
                 (progress.done, Some(progress.remaining_bytes), progress.blocked)
             }
             Self::Scrub => {
-                let status = client.scrub_status(&[subject.to_owned()]).await?.pop();
-                let running = status.as_ref().and_then(|status| status.scrub.running);
-                task.result = status
-                    .filter(|_| running.is_none())
-                    .map(|status| serde_json::json!(status));
-                (
-                    running.is_none(),
-                    running.map(|pass| pass.progress.remaining_bytes),
-                    None,
-                )
+                let statuses = client.scrub_status(&[subject.to_owned()]).await?;
+                let running = statuses.iter().filter_map(|status| status.scrub.running);
+                let remaining_bytes = running
+                    .map(|pass| pass.progress.remaining_bytes)
+                    .reduce(u64::saturating_add);
+                task.result = scrub_result(subject, &statuses).filter(|_| remaining_bytes.is_none());
+                (remaining_bytes.is_none(), remaining_bytes, None)
             }
             Self::Dedup => {
                 let status = client.dedup_status(Some(subject)).await?.remove(0);
@@ -201,6 +198,14 @@ impl Work {
         }
         Ok(all)
     }
+}
+
+/// Returns the scrub status of `volume`, with the statuses of its bases and stores in the field `sources`.
+fn scrub_result(volume: &str, statuses: &[ScrubStatus]) -> Option<Value> {
+    let mut result = serde_json::json!(statuses.iter().find(|status| status.volume == volume)?);
+    let sources = statuses.iter().filter(|status| status.volume != volume);
+    result["sources"] = serde_json::json!(Vec::from_iter(sources));
+    Some(result)
 }
 
 impl Task {

@@ -20,10 +20,10 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
-use weft_client::ErrorKind;
+use weft_client::{Client, ErrorKind};
 
 use crate::Failure;
-use crate::operation::Operation;
+use crate::operation::{Call, Operation};
 
 /// Interval at which a job asks how far the cluster is.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -58,6 +58,21 @@ struct Force {
     /// Do it in spite of the check that the operation's summary names.
     #[serde(default)]
     force: bool,
+}
+
+/// The consent to a change that makes volumes less safe.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Consent {
+    /// Go on even if a volume then survives fewer failures. Otherwise the refusal names the volumes.
+    #[serde(default)]
+    allow_less_protection: bool,
+}
+
+impl Consent {
+    fn client(&self, call: &Call) -> Client {
+        call.client().allowing_less_protection(self.allow_less_protection)
+    }
 }
 
 /// Converts the error of a call to an address that the request has given. If nothing replies there, the fault lies with

@@ -8,8 +8,8 @@ use weft_client::{DriveInfo, DriveSource, DriveSpec, Target};
 use weft_proto::media::IndirectionUnit;
 use weft_transfer::Observer as _;
 
-use super::POLL_INTERVAL;
 use super::secrets::chap_secrets;
+use super::{Consent, POLL_INTERVAL};
 use crate::Failure;
 use crate::failure::Result;
 use crate::operation::{Call, Created, Json, Nothing, Operation};
@@ -78,8 +78,8 @@ pub(super) fn operations() -> Vec<Operation> {
             "drainDrive",
             &["drive drain"],
             "Move all data off a drive",
-            async |call, _: Nothing| {
-                call.client().drain(Target::Drive(&call["drive"])).await?;
+            async |call, given: Consent| {
+                given.client(&call).drain(Target::Drive(&call["drive"])).await?;
                 Work::DrainDrive.task(call.client(), &call["drive"]).await
             },
         ),

@@ -8,7 +8,7 @@ use weft_client::{Client, MAINTENANCE_MAX, Membership, Target};
 use weft_state::stops::StopReservation;
 
 use super::cluster::bootstrap_client;
-use super::of_given_address;
+use super::{Consent, of_given_address};
 use crate::Failure;
 use crate::failure::Result;
 use crate::operation::{Call, Created, Json, Nothing, Operation};
@@ -90,8 +90,8 @@ pub(super) fn operations() -> Vec<Operation> {
             "drainNode",
             &["node drain"],
             "Move all data and volumes off a node",
-            async |call, _: Nothing| {
-                call.client().drain(Target::Node(&call["node"])).await?;
+            async |call, given: Consent| {
+                given.client(&call).drain(Target::Node(&call["node"])).await?;
                 Work::DrainNode.task(call.client(), &call["node"]).await
             },
         ),

@@ -150,6 +150,9 @@ struct Change {
     no_fast_pool: bool,
     /// Whether its volumes share equal blocks. If that is turned off, they copy them back.
     dedup: Option<bool>,
+    /// Go on even if a volume then survives fewer failures. Otherwise the refusal names the volumes.
+    #[serde(default)]
+    allow_less_protection: bool,
 }
 
 async fn change(call: Call, given: Change) -> Result<Json<PoolInfo>> {
@@ -172,7 +175,10 @@ async fn change(call: Call, given: Change) -> Result<Json<PoolInfo>> {
     change.shards_per_domain = given.shards_per_domain.map(|shards| shards.0 as u8);
     change.quota_bytes = given.quota_bytes.map(|bytes| bytes.0);
     change.rebuild_room = given.rebuild_room.map(|room| room.0);
-    let changed = call.client().change_pool(&call["pool"], &change).await?;
+    let client = call
+        .client()
+        .allowing_less_protection(given.allow_less_protection);
+    let changed = client.change_pool(&call["pool"], &change).await?;
     Ok(Json(call.client().pool_after(&changed).await?.info))
 }
 

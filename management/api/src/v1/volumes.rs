@@ -7,7 +7,7 @@ use weft_client::{
 };
 use weft_state::services::Qos;
 
-use super::{Force, POLL_INTERVAL};
+use super::{Consent, Force, POLL_INTERVAL};
 use crate::Failure;
 use crate::failure::Result;
 use crate::operation::{Call, Created, Json, Nothing, Operation};
@@ -114,7 +114,10 @@ pub(super) fn operations() -> Vec<Operation> {
             &["volume set"],
             "Change a volume's erasure code",
             async |call, given: Reencode| {
-                call.client()
+                let client = call
+                    .client()
+                    .allowing_less_protection(given.allow_less_protection);
+                client
                     .set_volume_geometry(&call["volume"], given.ec.0, given.no_redundancy)
                     .await?;
                 Work::Reencode.task(call.client(), &call["volume"]).await
@@ -130,7 +133,10 @@ pub(super) fn operations() -> Vec<Operation> {
                 change.pool = Some(given.pool.0);
                 change.geometry = given.ec.map(|ec| ec.0);
                 change.no_redundancy = given.no_redundancy;
-                call.client().change_volume(&call["volume"], &change).await?;
+                let client = call
+                    .client()
+                    .allowing_less_protection(given.allow_less_protection);
+                client.change_volume(&call["volume"], &change).await?;
                 Work::PoolMove.task(call.client(), &call["volume"]).await
             },
         ),
@@ -139,10 +145,13 @@ pub(super) fn operations() -> Vec<Operation> {
             "cancelPoolMove",
             &["volume set"],
             "Send a volume back to the pool that it is being moved from",
-            async |call, _: Nothing| {
+            async |call, given: Consent| {
                 let mut change = VolumeChange::default();
                 change.cancel_move = true;
-                call.client().change_volume(&call["volume"], &change).await?;
+                given
+                    .client(&call)
+                    .change_volume(&call["volume"], &change)
+                    .await?;
                 Work::PoolMove.task(call.client(), &call["volume"]).await
             },
         ),
@@ -298,6 +307,9 @@ with_volume_options!(
         block_bytes: Option<BlockSize>,
         /// The volume's labels.
         labels: Option<ByLabel<LabelValue>>,
+        /// Let a clone keep reading from its base, even if the base has less parity, is not encrypted, or stays in the pool
+        /// that the clone leaves. Otherwise Weft flattens such a clone in the background.
+        no_flatten: Option<bool>,
     }
 );
 
@@ -320,7 +332,9 @@ async fn create(call: Call, new: NewVolume) -> Result<Created<VolumeInfo>> {
         (None, Some(size)) => VolumeSpec::new(name, size.0),
         (None, None) => return Err(Failure::conflict("give `size_bytes`, or `clone_of` for a clone")),
     };
-    spec.apply(&new.options()?);
+    let mut options = new.options()?;
+    options.extra.no_flatten = new.no_flatten;
+    spec.apply(&options);
     spec.block_bytes = new.block_bytes.as_ref().map_or(spec.block_bytes, |bytes| bytes.0);
     let labels = new.labels.iter().flat_map(|labels| labels.0.clone());
     spec.labels.extend(labels.map(|(key, value)| (key, value.0)));
@@ -354,6 +368,9 @@ struct Change {
     weight: Option<within!(Qos::WEIGHT)>,
     /// The labels to set. The value `null` removes a label. Labels that are not named are kept.
     labels: Option<ByLabel<Option<LabelValue>>>,
+    /// Let a clone keep reading from its base, even if the base has less parity, is not encrypted, or stays in the pool
+    /// that the clone leaves. Otherwise Weft flattens such a clone in the background.
+    no_flatten: Option<bool>,
 }
 
 async fn change(call: Call, given: Change) -> Result<Json<VolumeInfo>> {
@@ -361,6 +378,7 @@ async fn change(call: Call, given: Change) -> Result<Json<VolumeInfo>> {
     change.name = given.name.map(|name| name.0);
     change.size_bytes = given.size_bytes.map(|size| size.0);
     change.compression = given.compression.map(|codec| codec.0);
+    change.extra.no_flatten = given.no_flatten;
     change.qos.max_iops = given.max_iops.map(|limit| limit.0);
     change.qos.max_bytes_per_second = given.max_bytes_per_second.map(|limit| limit.0);
     change.qos.burst_ms = given.burst_ms.map(|burst| burst.0);
@@ -390,6 +408,10 @@ struct PoolMove {
     /// Allow an erasure code without parity.
     #[serde(default)]
     no_redundancy: bool,
+    /// Go on even if a volume then survives fewer failures, or keeps fewer backups or a shorter time in the trash.
+    /// Otherwise the refusal names the volumes.
+    #[serde(default)]
+    allow_less_protection: bool,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -399,6 +421,9 @@ struct Reencode {
     /// Allow an erasure code without parity.
     #[serde(default)]
     no_redundancy: bool,
+    /// Go on even if a clone of the volume then survives fewer failures. Otherwise the refusal names the clones.
+    #[serde(default)]
+    allow_less_protection: bool,
 }
 
 #[derive(Deserialize, JsonSchema)]
