@@ -247,6 +247,14 @@ groups:
         annotations:
           summary: "the data of volume {{ $labels.subject }} cannot be rebuilt or moved"
           runbook: "docs/operating/alerts.md#wefthealingblocked"
+      - alert: WeftProtectionGap
+        expr: "max by (subject) (weft_health_check{code=\"protection_gap\", severity=\"warning\"})"
+        for: 2h
+        labels:
+          severity: warning
+        annotations:
+          summary: "the data of volume {{ $labels.subject }} has not been as its settings promise for two hours"
+          runbook: "docs/operating/alerts.md#weftprotectiongap"
       - alert: WeftNodeDown
         expr: "max by (subject) (weft_health_check{code=\"node_down\"})"
         for: 10m

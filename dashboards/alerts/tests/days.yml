@@ -99,3 +99,21 @@ tests:
           - exp_labels: { severity: warning }
             exp_annotations: { summary: "the cluster does not heal itself, because its upgrade is not finished", runbook: "docs/operating/alerts.md#wefthealingoff" }
       - { alertname: WeftHealingOff, eval_time: 27h, exp_alerts: [] }
+
+  # The gap of `lasting` outlives a change of leader. Weft closes the gap of `flattened`, and an operator declines two copies.
+  - interval: 1h
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="protection_gap", severity="warning", subject="lasting"}', values: '_ 1 1' }
+      - { series: 'weft_health_check{instance="b", code="protection_gap", severity="warning", subject="lasting"}', values: '_ _ _ 1' }
+      - { series: 'weft_health_check{instance="a", code="protection_gap", severity="warning", subject="flattened"}', values: '_ 1 1' }
+      - { series: 'weft_health_check{instance="a", code="protection_gap", severity="note", subject="declined"}', values: '1x4' }
+      - { series: 'weft_health_check{instance="a", code="protection_gap", severity="warning", subject="declined-later"}', values: '_ 1' }
+      - { series: 'weft_health_check{instance="a", code="protection_gap", severity="note", subject="declined-later"}', values: '_ _ 1x2' }
+    alert_rule_test:
+      - { alertname: WeftProtectionGap, eval_time: 2h, exp_alerts: [] }
+      - alertname: WeftProtectionGap
+        eval_time: 3h
+        exp_alerts:
+          - exp_labels: { subject: lasting, severity: warning }
+            exp_annotations: { summary: "the data of volume lasting has not been as its settings promise for two hours", runbook: "docs/operating/alerts.md#weftprotectiongap" }
+      - { alertname: WeftProtectionGap, eval_time: 4h, exp_alerts: [] }
