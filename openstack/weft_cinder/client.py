@@ -1,7 +1,7 @@
 """A client of Weft's REST API that moves on to the next agent when one fails."""
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 from urllib.parse import quote
 
@@ -16,6 +16,8 @@ GIB = 1 << 30
 TIMEOUT = (5, 90)
 #: Seconds for which a request is repeated: long enough for an election and a failover.
 RETRY_SECONDS = 60
+#: Seconds for which a task may be blocked before a wait fails: long enough for the restart of a server. Guessed.
+BLOCKED_SECONDS = 600
 
 
 class ApiError(Exception):
@@ -105,9 +107,15 @@ class Client:
                 return
             query["after"] = page["next"]
 
-    def wait(self, task: Json) -> None:
-        """Wait for a task that runs in the cluster, unless its subject is deleted."""
+    def wait(self, task: Json, is_needed: Callable[[], bool] = lambda: True) -> None:
+        """Wait for a task that runs in the cluster, unless its subject is deleted. A lasting block is an ApiError."""
         current: Json | None = task
-        while current is not None and current["state"] == "running":
+        unblocked_at = time.monotonic()
+        while current is not None and current["state"] == "running" and is_needed():
+            # The cluster's tasks have a message only while they are blocked.
+            if not current["message"]:
+                unblocked_at = time.monotonic()
+            elif time.monotonic() - unblocked_at > BLOCKED_SECONDS:
+                raise ApiError(409, f"task {task['id']} makes no progress: {current['message']}")
             time.sleep(0.5)
             current = self.find("GET", path("tasks", task["id"]))

@@ -3,6 +3,7 @@
 from cinder import exception
 from oslo_log import log
 
+from weft_cinder import manageable
 from weft_cinder.client import ApiError, Client, Json, path
 
 LOG = log.getLogger(__name__)
@@ -38,12 +39,30 @@ def delete_base(api: Client, clone: str, clone_of: str | None = None) -> None:
         reference = f"{snapshot['volume']}@{snapshot['name']}"
         is_own = snapshot["name"] == BASE_PREFIX + clone or reference == clone_of
         if is_own and snapshot["name"].startswith(BASE_PREFIX) and not snapshot["clones"]:
-            try:
-                api.find("DELETE", path("volumes", snapshot["volume"], "snapshots", snapshot["name"]))
-            except ApiError as error:
-                if error.status != 409:
-                    raise
-                LOG.warning("Snapshot %s stays until its volume is deleted: %s", reference, error)
+            _delete_snapshot(api, snapshot)
+
+
+def delete_unused_bases(api: Client) -> None:
+    """Delete the snapshots whose clones have been flattened, since each keeps old data of its volume."""
+    for snapshot in list(api.items("/snapshots")):
+        is_used = snapshot["clones"] or snapshot.get("holds") or snapshot.get("allowed_hosts")
+        if is_used or not snapshot["name"].startswith(BASE_PREFIX):
+            continue
+        # Another cloud or the CSI driver may use the same pool, and be about to clone its own snapshot.
+        if manageable.cinder_volume(snapshot["volume"]) is None:
+            continue
+        clone = manageable.cinder_volume(snapshot["name"].removeprefix(BASE_PREFIX))
+        if clone is None or clone.status != "creating":
+            _delete_snapshot(api, snapshot)
+
+
+def _delete_snapshot(api: Client, snapshot: Json) -> None:
+    try:
+        api.find("DELETE", path("volumes", snapshot["volume"], "snapshots", snapshot["name"]))
+    except ApiError as error:
+        if error.status != 409:
+            raise
+        LOG.warning("Snapshot %s@%s is not deleted yet: %s", snapshot["volume"], snapshot["name"], error)
 
 
 def _force(api: Client, name: str) -> None:

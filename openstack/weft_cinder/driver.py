@@ -12,7 +12,7 @@ from cinder.volume import configuration, driver, volume_utils
 from oslo_config import cfg
 from oslo_log import log
 
-from weft_cinder import access, deletion, geometry, manageable, sparse, specs
+from weft_cinder import access, deletion, geometry, manageable, protection, sparse, specs
 from weft_cinder.client import GIB, ApiError, Client, Json, path
 
 LOG = log.getLogger(__name__)
@@ -119,19 +119,38 @@ class WeftDriver(driver.VolumeDriver):
             "multiattach": True,
             "QoS_support": True,
         }
+        # Cinder makes no other periodic call, and Weft does not tell when it has flattened a clone.
+        with _cleanup("the snapshot of a flattened clone"):
+            deletion.delete_unused_bases(self._api)
+
+    def _pool(self, name: str) -> Json:
+        return self._api.call("GET", path("pools", name))
+
+    def _inherited_ec(self, source: str) -> str:
+        """Return the erasure code of a clone whose type names none: the source's, unless the pool's has more parity."""
+        pool = self._pool(self.configuration.weft_pool)
+        info = self._api.call("GET", path("volumes", source))
+        inherits = info["pool"] == pool["name"] and protection.parity(info["ec"]) >= protection.parity(pool["ec"])
+        return str((info if inherits else pool)["ec"])
 
     def _create(self, volume: Volume, wanted: Json, clone_of: str | None = None) -> None:
         new = specs.select(wanted, specs.AT_CREATION)
+        no_flatten = new.pop("no_flatten", False)
         if clone_of:
             # A clone keeps the block size of its source.
             new.pop("block_bytes", None)
             new["clone_of"] = clone_of
+            if "ec" not in new and not specs.is_temporary_clone(volume):
+                new["ec"] = self._inherited_ec(clone_of.partition("@")[0])
+            if no_flatten and protection.is_enforced(self._api):
+                new["no_flatten"] = True
         new |= {"name": volume.name, "size_bytes": volume.size * GIB, "pool": self.configuration.weft_pool}
-        self._api.call("POST", "/volumes", new)
+        info = self._api.call("POST", "/volumes", new)
         try:
             if limits := specs.select(wanted, specs.LIMITS):
                 self._api.call("PATCH", path("volumes", volume.name), limits)
             self._label(volume, volume.project_id)
+            protection.start_closing(self._api, info, no_flatten)
         except ApiError:
             # Cinder schedules the volume anew, and never asks this back end to delete it.
             with _cleanup(f"volume {volume.name}"):
@@ -206,31 +225,61 @@ class WeftDriver(driver.VolumeDriver):
 
     @_translated()
     def retype(self, context: object, volume: Volume, new_type: VolumeType, diff: Json, host: Json) -> bool:
-        """Change the volume in place. After False or an error, Cinder migrates it if the request allows that."""
+        """Change the volume in place, and wait until all its data has the new type's protection.
+
+        After False or an error, Cinder migrates the volume if the request allows that.
+        """
         target = path("volumes", volume.name)
         wanted = specs.settings(new_type.id, volume.size)
         info = self._api.call("GET", target)
-        if difference := specs.fixed_difference(wanted, info):
-            LOG.warning("The type of volume %s cannot be changed in place: %s.", volume.name, difference)
-            return False
         # A pool's defaults change over time. They are only for the settings that the former type had.
         for name in ("ec", "compression"):
             if name not in wanted and f"weft:{name}" in diff["extra_specs"]:
-                wanted[name] = self._api.call("GET", path("pools", info["pool"]))[name]
+                wanted[name] = self._pool(info["pool"])[name]
+        ec, no_flatten = str(wanted.get("ec", info["ec"])), wanted.get("no_flatten", False)
+        is_enforced = protection.is_enforced(self._api)
+        obstacle = specs.fixed_difference(wanted, info)
+        if not is_enforced and protection.would_weaken_clones(self._api, info, ec):
+            obstacle = f"its clones would lose parity with {ec}"
+        if obstacle:
+            LOG.warning("The type of volume %s cannot be changed in place: %s.", volume.name, obstacle)
+            return False
         before = specs.select(info["qos"], specs.LIMITS) | {"compression": info["compression"]}
-        after = specs.LIMITS | specs.select(wanted, before)
+        if is_enforced and info["clone_of"]:
+            before["no_flatten"] = info.get("no_flatten", False)
+        after = specs.select(specs.LIMITS | {"no_flatten": False} | wanted, before)
         change = {name: value for name, value in after.items() if value != before[name]}
         if change:
             self._api.call("PATCH", target, change)
-        if wanted.get("ec", info["ec"]) != info["ec"]:
-            # Last, because it moves data, and so cannot be undone at once. It needs an administrator's credential.
-            try:
-                self._api.call("POST", f"{target}/reencode", {"ec": wanted["ec"]})
-            except ApiError:
+        try:
+            # Last, because it moves data, and so cannot be undone at once.
+            self._protect(info, ec, no_flatten)
+        except ApiError as error:
+            if change:
                 with _cleanup(f"the change {change} of volume {volume.name}"):
                     self._api.call("PATCH", target, specs.select(before, change))
+            if error.status not in (403, 409):
                 raise
+            LOG.warning("The type of volume %s cannot be changed in place: %s.", volume.name, error)
+            return False
         return True
+
+    def _protect(self, info: Json, ec: str, no_flatten: bool) -> None:
+        """Give all data of a volume this erasure code and the volume's encryption, or restore the former code."""
+        name = info["name"]
+        if ec == info["ec"]:
+            if protection.shortfalls(self._api, info):
+                protection.reach(self._api, name, ec, no_flatten)
+            return
+        # This needs an administrator's credential. Without `allow_less_protection`, Weft refuses to weaken clones.
+        reencode = path("volumes", name, "reencode")
+        self._api.call("POST", reencode, {"ec": ec})
+        try:
+            protection.reach(self._api, name, ec, no_flatten)
+        except ApiError:
+            with _cleanup(f"the erasure code {ec} of volume {name}"):
+                self._api.call("POST", reencode, {"ec": info["ec"]})
+            raise
 
     @_translated()
     def get_manageable_volumes(
@@ -256,12 +305,16 @@ class WeftDriver(driver.VolumeDriver):
         info = manageable.find(self._api, self.configuration.weft_pool, existing_ref)
         size_gib = manageable.size_gib(info)
         wanted = specs.settings(volume.volume_type_id, size_gib)
-        difference = specs.fixed_difference(wanted, info)
-        if wanted.get("ec", info["ec"]) != info["ec"]:
-            difference = f"the type has weft:ec={wanted['ec']!r}, and volume {info['name']} has {info['ec']}"
-        if difference:
-            raise exception.ManageExistingVolumeTypeMismatch(reason=f"{difference}; choose another type")
+        if mismatch := manageable.mismatch(self._api, wanted, info):
+            raise exception.ManageExistingVolumeTypeMismatch(reason=mismatch)
+        pool_ec = self._pool(info["pool"])["ec"]
+        if "ec" not in wanted and protection.parity(info["ec"]) < protection.parity(pool_ec):
+            LOG.warning(
+                "Volume %s keeps %s, which has less parity than its pool's %s.", info["name"], info["ec"], pool_ec
+            )
         change = specs.select(wanted, specs.LIMITS | {"compression": None})
+        if "no_flatten" in wanted and info["clone_of"] and protection.is_enforced(self._api):
+            change["no_flatten"] = wanted["no_flatten"]
         change |= {"name": volume.name, "size_bytes": size_gib * GIB}
         try:
             self._api.call("PATCH", path("volumes", info["name"]), change)
@@ -297,6 +350,8 @@ class WeftDriver(driver.VolumeDriver):
             self._api.find("DELETE", target)
         except ApiError as error:
             if error.status == 409:
+                # Cinder makes the snapshot available again, and logs no reason.
+                LOG.error("Snapshot %s is not deleted: %s", snapshot.name, error)
                 raise exception.SnapshotIsBusy(snapshot_name=snapshot.name) from error
             raise
 

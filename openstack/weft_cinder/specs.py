@@ -27,12 +27,20 @@ def _number(text: str) -> int:
     return number
 
 
+def _erasure_code(text: str) -> str:
+    data, _, parity = text.partition("+")
+    if not (data.isdecimal() and parity.isdecimal()):
+        raise ValueError("use data and parity shards, such as 4+2")
+    return f"{int(data)}+{int(parity)}"
+
+
 #: The extra specs `weft:NAME` that are fields of `POST /volumes`. The API checks the ranges.
 AT_CREATION: dict[str, Callable[[str], object]] = {
-    "ec": str,
+    "ec": _erasure_code,
     "compression": str.lower,
     "encrypt": _boolean,
     "block_bytes": _number,
+    "no_flatten": _boolean,
 }
 #: The extra specs that are fields of a volume's `qos`, with the values of a new volume.
 LIMITS = {"max_iops": 0, "max_bytes_per_second": 0, "burst_ms": 100, "weight": 100}
@@ -63,12 +71,17 @@ def settings(type_id: str | None, size_gib: int) -> Json:
     return values
 
 
+def is_temporary_clone(volume: Volume) -> bool:
+    """Whether Cinder only reads the volume and then deletes it, as for a backup."""
+    return not (volume.use_quota or volume.is_migration_target())
+
+
 def of_new(volume: Volume) -> Json:
     """Return the settings with which a volume is created."""
-    if volume.use_quota or volume.is_migration_target() or not volume.volume_type_id:
+    if not is_temporary_clone(volume):
         return settings(volume.volume_type_id, volume.size)
-    # A temporary clone, as for a backup. Bad QoS specs must not keep an existing volume from being backed up.
-    return _extra_specs(volume.volume_type_id)
+    # Neither bad QoS specs nor a lack of room for a flattening must keep an existing volume from being backed up.
+    return (_extra_specs(volume.volume_type_id) if volume.volume_type_id else {}) | {"no_flatten": True}
 
 
 def qos_limits(type_id: str | None, size_gib: int) -> Json:

@@ -3,6 +3,9 @@
 import hashlib
 import os
 import uuid
+from pathlib import Path
+from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -10,10 +13,13 @@ import pytest
 from cinder.tests.unit import test, utils
 
 # isort: split
+import fixtures
 from cinder import context, exception, objects
 from cinder.volume import configuration, volume_types
 from conftest import wait_until
 from os_brick.initiator.connectors import nvmeof
+from weft_cinder import client
+from weft_cinder.client import Json
 from weft_cinder.driver import WeftDriver
 
 HOST = {"nqn": "nqn.2014-08.org.nvmexpress:uuid:7e570000-0000-4000-8000-000000000001"}
@@ -22,6 +28,11 @@ HOST = {"nqn": "nqn.2014-08.org.nvmexpress:uuid:7e570000-0000-4000-8000-00000000
 class TestDriver(test.TestCase):
     @pytest.fixture(autouse=True)
     def start_cluster(self, cluster):
+        keys = cluster.directory / "keys"
+        keys.touch(mode=0o600)
+        keys.write_text(os.urandom(32).hex())
+        for number in range(1, 5):
+            cluster.start(number, settings={"encryption": {"key_file": str(keys)}})
         cluster.form(nodes=4)
         self.cluster = cluster
         self.token = cluster.credential("cinder", "--role", "volume-operator", "--pool", "default")
@@ -36,6 +47,7 @@ class TestDriver(test.TestCase):
         for name, value in (options | changes).items():
             self.override_config(f"weft_{name}", value, configuration.SHARED_CONF_GROUP)
         self.context = context.get_admin_context()
+        self.log = self.useFixture(fixtures.FakeLogger("weft_cinder"))
         driver = WeftDriver(configuration=configuration.Configuration([], configuration.SHARED_CONF_GROUP))
         driver.do_setup(self.context)
         driver.check_for_setup_error()
@@ -47,6 +59,44 @@ class TestDriver(test.TestCase):
 
     def info(self, volume):
         return self.cluster.weft("volume", "show", volume.name)["info"]
+
+    def filled(self, *options: str) -> tuple[objects.Volume, bytes]:
+        """Return a volume that was imported with these options, and the data at its start."""
+        volume, data = self.volume(), os.urandom(8 << 20)
+        image = self.cluster.directory / "image"
+        image.write_bytes(data)
+        self.cluster.weft("volume", "import", image, volume.name, "--size", "1GiB", *options)
+        return volume, data
+
+    def clone(self, driver: WeftDriver, source: objects.Volume, **specs: str) -> objects.Volume:
+        volume = self.volume(**specs)
+        driver.create_cloned_volume(volume, source)
+        return volume
+
+    def retype(self, driver: WeftDriver, volume: objects.Volume, **specs: str) -> bool:
+        kind = volume_types.create(self.context, str(uuid.uuid4()), {f"weft:{k}": v for k, v in specs.items()})
+        diff, _ = volume_types.volume_types_diff(self.context, volume.volume_type_id, kind["id"])
+        is_done = driver.retype(self.context, volume, objects.VolumeType.get_by_id(self.context, kind["id"]), diff, {})
+        if is_done:
+            volume.volume_type_id = kind["id"]
+        return is_done
+
+    def limit_copies(self, rate: str) -> None:
+        self.cluster.weft("cluster", "set", "--rebuild-min-rate", "1MiB/s", "--rebuild-max-rate", rate)
+
+    def verdict(self, volume: objects.Volume) -> tuple[int, bool, list[tuple[str, str]]]:
+        """Return the drives that all data survives, whether all data is encrypted, and the gaps."""
+        found = self.info(volume)["protection"]
+        return found["achieved"]["drives"], found["encrypted"], [(gap["cause"], gap["state"]) for gap in found["gaps"]]
+
+    def snapshots(self) -> set[str]:
+        return {snapshot["name"] for snapshot in self.cluster.weft("snapshot", "list")}
+
+    def starts_with(self, volume: objects.Volume, data: bytes) -> bool:
+        exported: Path = self.cluster.directory / str(uuid.uuid4())
+        self.cluster.weft("volume", "export", volume.name, exported)
+        with open(exported, "rb") as file:
+            return file.read(len(data)) == data
 
     def test_wrong_settings_are_named(self):
         for changes, named in [
@@ -109,7 +159,7 @@ class TestDriver(test.TestCase):
             diff, _ = volume_types.volume_types_diff(self.context, volume.volume_type_id, kind["id"])
             assert driver.retype(self.context, volume, objects.VolumeType.get_by_id(self.context, kind["id"]), diff, {})
             volume.volume_type_id = kind["id"]
-            wait_until(lambda ec=ec: self.info(volume)["ec"] == ec)
+            assert self.info(volume)["ec"] == ec
 
     def test_the_option_disk_geometry_applies_to_volumes_with_small_blocks(self):
         driver = self.start_driver()
@@ -141,3 +191,184 @@ class TestDriver(test.TestCase):
                 assert hashlib.sha256(file.read(len(data))).digest() == hashlib.sha256(data).digest()
             driver.delete_volume(volume)
         assert self.cluster.weft("volume", "list") == self.cluster.weft("snapshot", "list") == []
+
+    def test_clones_get_the_parity_and_encryption_of_their_type_or_pool(self) -> None:
+        driver = self.start_driver()
+        source, data = self.filled("--ec", "2+0", "--no-redundancy")
+        snapshot = utils.create_snapshot(self.context, source.id)
+        driver.create_snapshot(snapshot)
+        self.limit_copies("1MiB/s")
+        restored = self.volume()
+        driver.create_volume_from_snapshot(restored, snapshot)
+        assert (self.info(restored)["ec"], self.verdict(restored)[0]) == ("2+1", 0)
+        assert f"Volume {restored.name} lacks the protection of its type until a copy ends" in self.log.output
+        # The image cache clones its entry in the same way, whatever the entry's type.
+        encrypted = self.clone(driver, source, encrypt="true", ec="1+2")
+        self.limit_copies("off")
+        wait_until(lambda: (self.verdict(restored), self.verdict(encrypted)) == ((1, False, []), (2, True, [])))
+        assert self.starts_with(restored, data) and self.starts_with(encrypted, data)
+
+        # More parity than the pool's is inherited, and needs no copy.
+        inheriting = self.clone(driver, encrypted)
+        assert (self.info(inheriting)["ec"], self.verdict(inheriting)) == ("1+2", (2, True, []))
+
+    def test_no_flatten_and_temporary_clones_keep_their_base(self) -> None:
+        driver = self.start_driver()
+        source, _ = self.filled()
+        declined = self.clone(driver, source, encrypt="true", no_flatten="true")
+        assert self.verdict(declined) == (1, False, [("plain_base", "declined")])
+        temporary = driver._create_temp_cloned_volume(self.context, declined)
+        assert self.verdict(temporary) == (1, False, [("plain_base", "declined")])
+        driver.delete_volume(temporary)
+
+        self.limit_copies("1MiB/s")
+        assert self.retype(driver, declined, encrypt="true", no_flatten="true", max_iops="500")
+        assert self.verdict(declined) == (1, False, [("plain_base", "declined")])
+        assert self.retype(driver, declined, encrypt="true")
+        assert self.verdict(declined) == (1, True, [])
+
+    def test_a_clone_without_room_for_its_copy_is_refused_and_leaves_nothing(self) -> None:
+        driver = self.start_driver(token=self.cluster.token)
+        source, _ = self.filled()
+        plain = self.clone(driver, source)
+        self.cluster.weft("pool", "set", "default", "--quota", "12MiB")
+        probe = self.cluster.weft("volume", "clone", self.info(plain)["clone_of"], "probe", "--encrypt")["volume"]
+        wait_until(lambda: "no_room" in str(self.cluster.weft("volume", "show", probe)["info"]["protection"]))
+        self.cluster.weft("volume", "delete", probe)
+        with pytest.raises(exception.VolumeBackendAPIException, match="the pool has no room for a copy"):
+            self.clone(driver, source, encrypt="true")
+        assert {volume["name"] for volume in self.cluster.weft("volume", "list")} == {source.name, plain.name}
+        assert self.snapshots() == {f"base-of-{plain.name}"}
+
+        assert not self.retype(driver, plain, ec="1+2", max_iops="500")
+        assert f"{plain.name} cannot get the protection of its type" in self.log.output
+        wait_until(lambda: self.verdict(plain) == (1, False, []))
+        assert (self.info(plain)["ec"], self.info(plain)["qos"]["max_iops"]) == ("2+1", 0)
+
+    def test_a_retype_ends_when_all_data_has_the_new_code_and_never_weakens_a_clone(self) -> None:
+        driver = self.start_driver(token=self.cluster.token)
+        source, data = self.filled()
+        stronger = self.clone(driver, source)
+        self.limit_copies("1MiB/s")
+        assert self.retype(driver, stronger, ec="1+2")
+        assert (self.info(stronger)["clone_of"], self.verdict(stronger)) == (None, (2, False, []))
+        assert self.starts_with(stronger, data)
+
+        dependent = self.clone(driver, stronger)
+        assert not self.retype(driver, stronger, ec="2+1", max_iops="500")
+        assert f"volume {dependent.name} would survive" in self.log.output
+        assert (self.info(stronger)["ec"], self.info(stronger)["qos"]["max_iops"]) == ("1+2", 0)
+        assert self.verdict(dependent) == (2, False, [])
+
+    def test_a_flattening_by_weft_frees_the_hidden_snapshot_and_the_deleted_source(self) -> None:
+        driver = self.start_driver()
+        source, data = self.filled()
+        plain, flattened = self.clone(driver, source), self.clone(driver, source, encrypt="true")
+        wait_until(lambda: self.info(flattened)["clone_of"] is None)
+        # Snapshots that await their clones: one of this cloud, and one of another user of the pool.
+        unfinished = utils.create_volume(self.context, status="creating")
+        self.cluster.weft("snapshot", "create", source.name, f"base-of-{unfinished.name}")
+        self.cluster.weft("volume", "create", "foreign", "--size", "8MiB")
+        self.cluster.weft("snapshot", "create", "foreign", "base-of-other")
+        assert f"base-of-{flattened.name}" in self.snapshots()
+        assert driver.get_volume_stats(refresh=True)["total_volumes"] == 4
+        assert self.snapshots() == {f"base-of-{plain.name}", f"base-of-{unfinished.name}", "base-of-other"}
+        self.cluster.weft("volume", "delete", "foreign", "--force")
+        driver.delete_volume(plain)
+
+        self.limit_copies("1MiB/s")
+        late = self.clone(driver, source, encrypt="true")
+        snapshot = utils.create_snapshot(self.context, late.id)
+        driver.create_snapshot(snapshot)
+        driver.delete_volume(source)
+        assert [entry["name"] for entry in self.cluster.weft("trash", "list")] == [source.name]
+        self.limit_copies("off")
+        wait_until(lambda: self.cluster.weft("trash", "list") == [])
+        driver.revert_to_snapshot(self.context, late, snapshot)
+        assert self.verdict(late) == (1, True, []) and self.starts_with(late, data)
+        driver.delete_snapshot(snapshot)
+        for volume in (late, flattened):
+            driver.delete_volume(volume)
+        assert self.cluster.weft("volume", "list") == self.cluster.weft("snapshot", "list") == []
+
+    def test_deleting_a_snapshot_fails_if_the_flattening_of_its_clone_is_cancelled(self) -> None:
+        driver = self.start_driver()
+        source, _ = self.filled()
+        snapshot = utils.create_snapshot(self.context, source.id)
+        driver.create_snapshot(snapshot)
+        self.limit_copies("1MiB/s")
+        clone = self.volume(encrypt="true")
+        driver.create_volume_from_snapshot(clone, snapshot)
+        wait_until(lambda: self.verdict(clone)[2] == [("plain_base", "copying")])
+        wait = driver._api.wait
+
+        def cancel_and_wait(task: Json) -> None:
+            self.cluster.weft("volume", "flatten", clone.name, "--cancel")
+            wait(task)
+
+        with mock.patch.object(driver._api, "wait", cancel_and_wait), mock.patch.object(client, "BLOCKED_SECONDS", 1):
+            with pytest.raises(exception.SnapshotIsBusy):
+                driver.delete_snapshot(snapshot)
+        assert "it is not being flattened" in self.log.output
+        driver.delete_snapshot(snapshot)
+        assert (self.snapshots(), self.verdict(clone)) == (set(), (1, True, []))
+
+    def test_managing_judges_all_data_of_a_volume(self) -> None:
+        driver = self.start_driver()
+        source, _ = self.filled()
+        self.cluster.weft("snapshot", "create", source.name, "golden")
+        self.cluster.weft("volume", "clone", f"{source.name}@golden", "legacy", "--encrypt", "--no-flatten")
+        reference = {"source-name": "legacy"}
+
+        def listed() -> Json:
+            entries = driver.get_manageable_volumes([], None, 10, 0, ["size"], ["asc"])
+            return next(entry for entry in entries if entry["reference"] == reference)
+
+        described = {"encrypted": "False", "survives_drives": "1", "pools": "default"}
+        assert listed()["safe_to_manage"] and listed()["extra_info"].items() >= described.items()
+        with pytest.raises(exception.ManageExistingVolumeTypeMismatch, match="is not encrypted there"):
+            driver.manage_existing(self.volume(encrypt="true"), reference)
+        legacy = driver._api.call("GET", "/volumes/legacy")
+        for verdict, reason in [
+            ({"damaged": True}, "some of its blocks cannot be read"),
+            ({"gaps": [{"cause": "former_pool", "state": "copying"}]}, "it is being moved between pools"),
+        ]:
+            changed = legacy | {"protection": legacy["protection"] | verdict}
+            with mock.patch.object(driver._api, "items", return_value=[changed]):
+                assert not listed()["safe_to_manage"]
+                with pytest.raises(exception.ManageExistingInvalidReference, match=reason):
+                    driver.manage_existing(self.volume(), reference)
+        managed = self.volume(encrypt="true", no_flatten="true")
+        driver.manage_existing(managed, reference)
+        assert self.verdict(managed) == (1, False, [("plain_base", "declined")])
+
+    def test_the_driver_flattens_and_protects_clones_for_a_weft_without_a_verdict(self) -> None:
+        """The replies are those of level 7. With `WEFT` set to an older release, the test needs no such disguise."""
+        driver = self.start_driver(token=self.cluster.token)
+        call, posts = driver._api.call, []
+
+        def call_older(method: str, target: str, body: Json | None = None, **options: Any) -> Json:
+            assert "no_flatten" not in (body or {})
+            if method == "POST":
+                posts.append(target)
+            reply = call(method, target, body, **options)
+            reply.pop("protection", None)
+            return reply | ({"level": 7} if target == "/settings" else {})
+
+        self.mock_object(driver._api, "call", call_older)
+        source, data = self.filled()
+        self.limit_copies("1MiB/s")
+        plain = self.clone(driver, source)
+        declined = self.clone(driver, source, encrypt="true", no_flatten="true")
+        indirect = self.clone(driver, declined, encrypt="true")
+        assert [target for target in posts if target.endswith("/flatten")] == [f"/volumes/{indirect.name}/flatten"]
+        self.limit_copies("off")
+        wait_until(lambda: self.info(indirect)["clone_of"] is None)
+
+        assert self.retype(driver, plain, ec="1+2")
+        assert (self.info(plain)["ec"], self.info(plain)["clone_of"]) == ("1+2", None)
+        assert self.starts_with(plain, data)
+        self.clone(driver, plain)
+        posts.clear()
+        assert not self.retype(driver, plain, ec="2+1")
+        assert (posts, self.info(plain)["ec"]) == ([], "1+2")

@@ -321,6 +321,20 @@ def test_a_retype_that_migrates_copies_sparsely_and_keeps_the_block_size(cloud):
     assert cloud.names() == set()
 
 
+def test_a_migration_to_less_parity_leaves_a_clone_its_protection(cloud: Cloud) -> None:
+    source = cloud.create(cloud.volume_type(ec="1+2"))
+    clone = cloud.create(source_volid=source)
+    former = cloud.name(source)
+    weaker = cloud.volume_type(ec="2+1")
+    assert not cloud.retype(source, weaker)
+    assert cloud.retype(source, weaker, "on-demand")
+    assert cloud.info(source)["ec"] == "2+1"
+    wait_until(lambda: [entry["name"] for entry in cloud.weft.items("/trash")] == [former])
+    assert cloud.info(clone)["protection"]["achieved"]["drives"] == 2
+    assert cloud.delete(clone) == cloud.delete(source) == "gone"
+    wait_until(lambda: not cloud.names())
+
+
 def test_copies_over_old_data_or_through_dm_crypt_are_not_sparse(cloud):
     volume = cloud.create()
     assert cloud.act(volume, "os-reimage", image_id=cloud.snapshot(cloud.create()))["status"] == "available"
