@@ -24,12 +24,16 @@
  *   zones: {zone_bytes: number, open_max: number, unused_bytes: number} | null,
  *   written_bytes_per_day: number | null}} Drive
  * @typedef {{servers: number, drives: number}} Failures
+ * @typedef {Failures & {racks: number}} Strength
+ * @typedef {{cause: string, state: string, at_risk: boolean, remaining_bytes: number, message: string, action: string}} Gap
+ * @typedef {{promised: Strength, achieved: Strength, encrypted: boolean, pools: string[], damaged: boolean, gaps: Gap[]}} Protection
  * @typedef {{max_iops: number, max_bytes_per_second: number, burst_ms: number, weight: number}} Limits
  * @typedef {{name: string, uuid: string, state: string, health: string | null, failures_to_spare: number | null, pool: string,
  *   ec: string, size_bytes: number, stored_bytes: number | null, owner: string | null, subnqn: string,
  *   allowed_hosts: string[], connected_hosts: {host: string, nodes: string[]}[], snapshots: number,
  *   clone_of: string | null, encrypted: boolean, compression: string, io: Io | null, qos: Limits, labels: Record<string, string>,
- *   fast_pool: string | null, moving_from: string | null, may_fail: {intact: Failures, served: Failures} | null}} Volume
+ *   fast_pool: string | null, moving_from: string | null, may_fail: {intact: Failures, served: Failures} | null,
+ *   protection: Protection | null}} Volume
  * @typedef {{name: string, created_at: number, exclusive_bytes: number | null, clones: string[], holds: string[],
  *   allowed_hosts: string[], internal: boolean}} Snapshot
  * @typedef {{volume: string, every_seconds: number, keep: number, last_at: number | null, selector: string | null}} SnapshotSchedule

@@ -1,5 +1,6 @@
 // Forms that ask before something is changed.
 
+import { ApiError } from "./api.js";
 import { button, h, muted, paragraph, prose } from "./dom.js";
 
 /** @typedef {import("./dom.js").Child} Child */
@@ -66,6 +67,25 @@ export function ask(title, body, action, submit) {
 }
 
 /**
+ * Asks for a change that the cluster refuses if volumes would lose protection. The dialogue then shows the refusal, and offers
+ * consent. Consent covers only the refusal that is shown: each attempt is made without consent first.
+ * @param {string} title @param {Child[]} body @param {string} action
+ * @param {(values: Values, consent: {allow_less_protection?: true}) => Promise<unknown>} submit
+ */
+export function askWithConsent(title, body, action, submit) {
+  const offer = h("div");
+  let shown = "";
+  ask(title, [...body, offer], action, (value) => submit(value, {}).catch((/** @type {Error} */ error) => {
+    if (error.message === shown && value("consent")) return submit(value, { allow_less_protection: true });
+    const needsConsent = error instanceof ApiError && error.status === 409 && error.message.includes("`allow_less_protection`");
+    shown = needsConsent ? error.message : "";
+    offer.replaceChildren(...(needsConsent ? [checkbox("consent", "Accept less protection for the volumes named below")] : []));
+    // The advice names a field of the request, for which the checkbox stands.
+    throw needsConsent ? new Error(error.message.replace(/; give `allow_less_protection`[^;]*/, "")) : error;
+  }));
+}
+
+/**
  * Asks before data is destroyed. Unless `name` is empty, the user has to type it.
  * @param {string} title @param {Child[]} body @param {string} name @param {string} action @param {(values: Values) => Promise<unknown>} submit
  */
@@ -103,9 +123,9 @@ export function readSettings(settings, value) {
  * @param {string} title @param {string} note @param {Setting[]} settings @param {(changed: object) => Promise<unknown>} submit
  */
 export function edit(title, note, settings, submit) {
-  ask(title, [paragraph(note), ...settings.map(settingField)], "Save", async (value) => {
+  askWithConsent(title, [paragraph(note), ...settings.map(settingField)], "Save", async (value, consent) => {
     const changed = settings.filter((setting) => value(setting.name) !== setting.value);
-    if (changed.length > 0) await submit(readSettings(changed, value));
+    if (changed.length > 0) await submit({ ...readSettings(changed, value), ...consent });
   });
 }
 

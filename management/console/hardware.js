@@ -2,7 +2,7 @@
 
 import { href } from "./address.js";
 import { call, list, path } from "./api.js";
-import { ask } from "./dialogs.js";
+import { ask, askWithConsent } from "./dialogs.js";
 import { badge, bar, button, card, facts, h, heading, muted, paragraph } from "./dom.js";
 import { eventsOf } from "./events.js";
 import { bytes, compareNames, plural, time } from "./format.js";
@@ -72,8 +72,8 @@ function drainButton(noun, name, isLeaving) {
     const note = "It gets new data again. Data that has moved stays where it is.";
     return button("Use it again", () => ask(`Use ${noun} ${name} again`, [paragraph(note)], "Use it again", () => call("POST", `${target}/in`)));
   }
-  const note = "A drain moves all its data elsewhere, without lowering redundancy, so that it can be removed.";
-  return button("Drain", () => ask(`Drain ${noun} ${name}`, [paragraph(note)], "Drain", () => call("POST", `${target}/drain`)));
+  const note = "A drain moves all its data elsewhere, so that it can be removed. A drain that lowers a volume's protection needs your consent.";
+  return button("Drain", () => askWithConsent(`Drain ${noun} ${name}`, [paragraph(note)], "Drain", (_, consent) => call("POST", `${target}/drain`, consent)));
 }
 
 /** @type {import("./main.js").Page} */

@@ -4,7 +4,7 @@ import { href } from "./address.js";
 import { call, list, path } from "./api.js";
 import { backupSchedulesOf } from "./backup-schedules.js";
 import { ask, checkbox, confirmLoss, edit, field, input, tell } from "./dialogs.js";
-import { badge, button, card, facts, h, heading, paragraph, section, span } from "./dom.js";
+import { badge, button, card, facts, h, heading, joined, muted, paragraph, prose, section, span } from "./dom.js";
 import { eventsOf } from "./events.js";
 import { bytes, count, interval, latency, orNone, parseCount, parseSize, plural } from "./format.js";
 import { labelsCard } from "./labels.js";
@@ -111,9 +111,35 @@ function storageCard(volume) {
     ["Failures to spare", String(volume.failures_to_spare ?? "–")],
     ["Servers that may fail", may_fail && `${may_fail.intact.servers} with the data intact, ${may_fail.served.servers} with it served`],
     ["Drives that may fail", may_fail && `${may_fail.intact.drives} with the data intact, ${may_fail.served.drives} with it served`],
-    ["Services", [volume.encrypted && "encrypted", volume.compression !== "off" && `compressed with ${volume.compression}`].filter(Boolean).join(", ")],
+    ["Services", [volume.encrypted && (volume.protection?.encrypted === false ? "new writes encrypted" : "encrypted"), volume.compression !== "off" && `compressed with ${volume.compression}`].filter(Boolean).join(", ")],
     ["Clone of", base && span(link("volume", base), `@${snapshot}`)],
   ]));
+}
+
+/** @param {import("./api.js").Strength} strength */
+function losses({ racks, servers, drives }) {
+  return [racks > 0 && plural(racks, "rack"), plural(servers, "server"), plural(drives, "drive")].filter(Boolean).join(" or ");
+}
+
+/** @param {import("./api.js").Gap} gap */
+function gapFinding({ cause, state, at_risk, remaining_bytes, message, action }) {
+  const isBlocked = ["no_room", "stalled", "needs_upgrade"].includes(state);
+  const tone = state !== "declined" && (at_risk || isBlocked) ? "warning" : "note";
+  const left = remaining_bytes > 0 && ` (up to ${bytes(remaining_bytes)} to copy)`;
+  return h("div", { class: "finding gap", "data-key": cause }, badge(tone, state.replaceAll("_", " ")), span(message, left), h("span", { class: "muted" }, ...prose(action)));
+}
+
+/** Shows the leader's verdict on all data of the volume, including data in bases and stores. @param {Volume} volume */
+function protectionCard({ protection, encrypted }) {
+  if (!protection) return card("Protection", muted("Unknown: the cluster's leader gives no verdict on this volume."));
+  const { promised, achieved } = protection;
+  return card("Protection", facts([
+    ["Promised", `survives the loss of ${losses(promised)}`],
+    ["Achieved", `survives the loss of ${losses(achieved)}`],
+    ["Encrypted", protection.encrypted ? "all data" : encrypted ? badge("warning", "not all data") : "no"],
+    ["Data in pools", joined(protection.pools.map((pool) => link("pool", pool)))],
+    ["Damage", protection.damaged ? badge("error", "some blocks cannot be read") : "none found"],
+  ]), ...protection.gaps.map(gapFinding));
 }
 
 /** @param {Volume} volume */
@@ -145,6 +171,7 @@ export async function volumePage({ caller, name }) {
   return () => [
     heading([name, " ", stateBadge(volume)], mayChange && button("Grow", () => grow(volume)), mayChange && button("Delete", () => remove(volume, snapshots, pool), "danger")),
     h("div", { class: "columns" }, storageCard(volume), accessCard(volume), limitsCard(volume, mayChange)),
+    protectionCard(volume),
     labelsCard(volume, mayChange),
     hostsCard(volume, mayChange),
     snapshotsCard(volume, snapshots, mayChange),

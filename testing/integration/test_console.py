@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 import requests
-from conftest import wait_until
-from playwright.sync_api import expect, sync_playwright
+from conftest import Cluster, wait_until
+from playwright.sync_api import Page, Route, expect, sync_playwright
 
 HOSTILE = "nqn.<img/src=x/onerror=alert(1)>\"'</code><script>alert(2)</script>/../%2F?#&`id`" + "x" * 100
 
@@ -426,6 +426,94 @@ def test_pools_limits_schedules_revert_and_the_trash(cluster, page):
     page.goto("https://127.0.1.1:8420/#/pools/fast")
     submit(page, "Delete")
     expect(page.locator("tbody td:first-child")).to_have_text(["default"])
+
+
+def test_a_volume_shows_its_protection_and_the_gaps(cluster: Cluster, page: Page) -> None:
+    cluster.form()
+    data = cluster.directory / "data"
+    data.write_bytes(os.urandom(1 << 20))
+    cluster.weft("volume", "import", data, "base", "--ec", "2+0", "--no-redundancy")
+    cluster.weft("snapshot", "create", "base", "s")
+    cluster.weft("pool", "create", "safe", "--ec", "2+1")
+    cluster.weft("volume", "clone", "base@s", "db", "--pool", "safe", "--no-flatten")
+    sign_in(page, cluster.token)
+    follow(page.locator(".finding").filter(has_text="not yet as their settings promise"), "db")
+    protection = card(page, "Protection")
+    one, none = "survives the loss of 1 server or 1 drive", "survives the loss of 0 servers or 0 drives"
+    expect(protection.locator("dd")).to_have_text([one, none, "no", "default, safe", "none found"])
+    expect(protection.locator(".finding .badge.note")).to_have_text("declined")
+    expect(protection.locator(".finding")).to_contain_text("some data is read from the base base")
+    expect(protection.locator("code")).to_have_text("weft volume flatten db --wait")
+    screenshot(page, "protection")
+    cluster.weft("volume", "flatten", "db", "--wait")
+    expect(protection.locator("dd")).to_have_text([one, one, "no", "safe", "none found"])
+    expect(protection.locator(".finding")).to_have_count(0)
+
+    # Replies that this cluster does not give: damage, markup in a message, and an older leader's lack of a verdict.
+    info = cluster.weft("volume", "show", "db")["info"] | {"encrypted": True}
+    gap = {"cause": "plain_base", "state": "no_room", "at_risk": True, "remaining_bytes": 1 << 30}
+    info["protection"] |= {"damaged": True, "gaps": [gap | {"message": HOSTILE, "action": HOSTILE}]}
+
+    def reply(route: Route) -> None:
+        route.fulfill(json=info)
+
+    page.route("**/api/v1/volumes/db", reply)
+    expect(protection.locator(".badge.error")).to_have_text("some blocks cannot be read")
+    expect(protection.locator(".badge.warning")).to_have_text(["not all data", "no room"])
+    expect(protection).to_contain_text(f"{HOSTILE} (up to 1 GiB to copy)")
+    assert page.locator("main img, main script").count() == 0
+    info["protection"] = None
+    expect(protection).to_contain_text("Unknown")
+
+
+def test_a_change_that_lowers_protection_needs_consent_to_the_refusal_shown(cluster: Cluster, page: Page) -> None:
+    cluster.form(nodes=4)
+    cluster.weft("pool", "set", "default", "--ec", "2+2")
+    cluster.weft("pool", "create", "other", "--ec", "2+2")
+    cluster.weft("volume", "create", "base", "--size", "8MiB")
+    cluster.weft("snapshot", "create", "base", "s")
+    cluster.weft("volume", "clone", "base@s", "first", "--pool", "other")
+    sign_in(page, cluster.token, "pools/default")
+    problem, consent = page.locator("dialog .problem"), page.get_by_label("Accept less protection")
+
+    def refused(action: str, text: str) -> None:
+        with page.expect_response(lambda response: response.status == 409):
+            confirm(page, action)
+        expect(problem).to_contain_text(text)
+        expect(problem).not_to_contain_text("allow_less_protection")
+        expect(consent).not_to_be_checked()
+
+    submit(page, "Change", "Save", shards_per_domain="many")
+    expect(problem).to_contain_text("is not a whole number")
+    expect(consent).to_have_count(0)
+    page.locator("dialog [name=shards_per_domain]").fill("2")
+    for _ in range(2):
+        refused("Save", "volume first would survive 1 server or 2 drives")
+    screenshot(page, "consent")
+    consent.check()
+    cluster.weft("volume", "clone", "base@s", "second", "--pool", "other")
+    refused("Save", "volume second would survive")
+    assert cluster.weft("pool", "show", "default")["info"]["shards_per_domain"] == 1
+    consent.check()
+    confirm(page, "Save")
+    closed(page)
+    assert cluster.weft("pool", "show", "default")["info"]["shards_per_domain"] == 2
+
+
+def test_a_drain_that_lowers_protection_needs_consent(cluster: Cluster, page: Page) -> None:
+    for number in range(1, 4):
+        cluster.start(number, drives=2)
+    cluster.form()
+    cluster.weft("pool", "create", "drives", "--ec", "2+1", "--domain", "drive")
+    cluster.weft("volume", "create", "db", "--size", "8MiB", "--pool", "drives")
+    sign_in(page, cluster.token, "nodes/n3")
+    submit(page, "Drain")
+    expect(page.locator("dialog .problem")).to_contain_text("volume db would survive 1 drive but no server")
+    assert not cluster.weft("node", "show", "n3")["info"]["draining"]
+    page.get_by_label("Accept less protection").check()
+    confirm(page, "Drain")
+    closed(page)
+    assert cluster.weft("node", "show", "n3")["info"]["draining"]
 
 
 def test_labels_select_volumes_and_schedules(cluster, page):
