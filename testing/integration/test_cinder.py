@@ -296,17 +296,17 @@ class TestDriver(test.TestCase):
         source, _ = self.filled()
         snapshot = utils.create_snapshot(self.context, source.id)
         driver.create_snapshot(snapshot)
-        self.limit_copies("1MiB/s")
-        clone = self.volume(encrypt="true")
+        clone = self.volume(encrypt="true", no_flatten="true")
         driver.create_volume_from_snapshot(clone, snapshot)
-        wait_until(lambda: self.verdict(clone)[2] == [("plain_base", "copying")])
-        wait = driver._api.wait
+        find = driver._api.find
 
-        def cancel_and_wait(task: Json) -> None:
-            self.cluster.weft("volume", "flatten", clone.name, "--cancel")
-            wait(task)
+        def lose_flattening(method: str, target: str) -> Json | None:
+            """Leave the clone as a cancellation does. A real cancellation would race with the copy."""
+            if target.endswith("/flatten"):
+                return find("GET", client.path("tasks", f"flatten:{clone.name}"))
+            return find(method, target)
 
-        with mock.patch.object(driver._api, "wait", cancel_and_wait), mock.patch.object(client, "BLOCKED_SECONDS", 1):
+        with mock.patch.object(driver._api, "find", lose_flattening), mock.patch.object(client, "BLOCKED_SECONDS", 1):
             with pytest.raises(exception.SnapshotIsBusy):
                 driver.delete_snapshot(snapshot)
         assert "it is not being flattened" in self.log.output
