@@ -105,6 +105,16 @@ pub enum Bug {
     ShareWithoutComparing,
     /// A volume moves to a new snapshot of the store without copying back the blocks that have changed there.
     AdoptWithoutCopying,
+    /// A store takes blocks as soon as it is promised enough parity, before its bands have that parity.
+    StorePromiseCounts,
+    /// The verdict on a volume leaves out the volume's store.
+    VerdictForgetsStore,
+    /// The verdict on a clone leaves out the clone's base.
+    VerdictForgetsBase,
+    /// Bands in a former pool are no gap, so that a move ends before its data has moved.
+    MoveEndsEarly,
+    /// A command that lowers another volume's protection is applied without consent.
+    LowerUnasked,
 }
 
 impl Bug {
@@ -159,6 +169,11 @@ impl Bug {
         Self::ReleaseSkipsOtherThreads,
         Self::ShareWithoutComparing,
         Self::AdoptWithoutCopying,
+        Self::StorePromiseCounts,
+        Self::VerdictForgetsStore,
+        Self::VerdictForgetsBase,
+        Self::MoveEndsEarly,
+        Self::LowerUnasked,
     ];
 }
 

@@ -18,7 +18,7 @@ use weft_volume::testing::history::{Block, stamp_into};
 /// Clones get their names and UUIDs from this number on.
 const FIRST_CLONE: u16 = 200;
 
-/// What a clone must hold.
+/// What a volume with one host must hold.
 #[derive(Clone)]
 pub(super) struct Model {
     pub(super) volume: VolumeId,
@@ -27,7 +27,7 @@ pub(super) struct Model {
 }
 
 impl Model {
-    /// Compares the clone with the model. Returns whether it could be read while `goes_on`.
+    /// Compares the volume with the model. Returns whether the volume could be read while `goes_on`.
     pub(super) async fn check(&self, operator: &mut Operator, goes_on: impl Fn() -> bool) -> bool {
         let Some(found) = operator.read_whole(self.volume, Operation::Read, goes_on).await else {
             return false;
@@ -36,52 +36,78 @@ impl Model {
         if let Some(lba) =
             pairs.position(|(wanted, found)| wanted.as_ref().is_some_and(|wanted| wanted != found))
         {
-            let what = format!("block {lba} of the clone {} has wrong contents", self.volume);
+            let what = format!("block {lba} of {} has wrong contents", self.volume);
             operator.host.cluster.watch.violation(what);
         }
         true
     }
 
+    /// Writes every block of the new volume `volume`.
+    pub(super) async fn filled(volume: VolumeId, operator: &mut Operator) -> Self {
+        let total = operator.host.cluster.plan.total_blocks();
+        let mut model = Self {
+            volume,
+            blocks: vec![Some(Bytes::new()); total as usize],
+        };
+        let mut start = 0;
+        while start < total {
+            // Only the large writes bypass a fast pool.
+            let count = [4, 16, 64][operator.rng.index(3)].min(total - start);
+            let range = LbaRange {
+                start: Lba(start),
+                count,
+            };
+            model.send(operator, range, true).await;
+            start += count;
+        }
+        model
+    }
+
+    /// Returns the model of a clone that `volume` is of this volume's present contents.
+    pub(super) fn copied_to(&self, volume: VolumeId) -> Self {
+        let blocks = self.blocks.clone();
+        Self { volume, blocks }
+    }
+
     /// Writes or trims a few random ranges.
-    async fn change(&mut self, operator: &mut Operator) {
-        let (cluster, total) = (Rc::clone(&operator.host.cluster), self.blocks.len() as u64);
+    pub(super) async fn change(&mut self, operator: &mut Operator) {
         for _ in 0..operator.rng.between(1, 12) {
             let count = operator.rng.between(1, 4);
-            let start = operator.rng.below(total - count + 1);
-            let mut data = AlignedBuf::zeroed(count as usize * BLOCK_BYTES);
+            let start = Lba(operator.rng.below(self.blocks.len() as u64 - count + 1));
             let is_write = operator.rng.chance(2, 3);
-            let (volume, version) = ((self.volume.0 - 1) as u16, cluster.watch.next_version());
-            for (lba, bytes) in (start as u32..)
-                .zip(data.chunks_exact_mut(BLOCK_BYTES))
-                .filter(|_| is_write)
-            {
-                stamp_into(bytes, Block { volume, lba }, operator.number, version);
-            }
-            let data = data.freeze();
-            let command = HostCommand {
-                volume: self.volume,
-                range: LbaRange {
-                    start: Lba(start),
-                    count,
-                },
-                operation: if is_write {
-                    Operation::Write(data.clone())
-                } else {
-                    Operation::Deallocate
-                },
-            };
-            let is_done = operator
-                .host
-                .send(cluster.any_node(&mut operator.rng), command)
-                .await
-                .is_ok();
-            for (known, bytes) in self.blocks[start as usize..]
-                .iter_mut()
-                .zip(data.chunks(BLOCK_BYTES))
-            {
-                *known = (is_done && known.is_some()).then(|| Bytes::copy_from_slice(bytes));
-            }
+            self.send(operator, LbaRange { start, count }, is_write).await;
             operator.pause(100).await;
+        }
+    }
+
+    async fn send(&mut self, operator: &mut Operator, range: LbaRange, is_write: bool) {
+        let cluster = Rc::clone(&operator.host.cluster);
+        let mut data = AlignedBuf::zeroed(range.count as usize * BLOCK_BYTES);
+        let volume = (self.volume.0 - 1) as u16;
+        let version = cluster.watch.next_version();
+        for (lba, bytes) in (range.start.0 as u32..)
+            .zip(data.chunks_exact_mut(BLOCK_BYTES))
+            .filter(|_| is_write)
+        {
+            stamp_into(bytes, Block { volume, lba }, operator.number, version);
+        }
+        let data = data.freeze();
+        let command = HostCommand {
+            volume: self.volume,
+            range,
+            operation: if is_write {
+                Operation::Write(data.clone())
+            } else {
+                Operation::Deallocate
+            },
+        };
+        let node = cluster.any_node(&mut operator.rng);
+        let is_done = operator.host.send(node, command).await.is_ok();
+        for (known, bytes) in self.blocks[range.start.0 as usize..]
+            .iter_mut()
+            .zip(data.chunks(BLOCK_BYTES))
+        {
+            *known = (is_done && known.is_some()).then(|| Bytes::copy_from_slice(bytes));
         }
     }
 

@@ -31,7 +31,8 @@
 //! - `recovery` destroys all metadata before the final checks;
 //! - `losses` destroys drives after the final checks, and checks that every band regains its redundancy;
 //! - on a small cluster, `outages` replaces `losses`, and destroys as much as the health report says may fail;
-//! - in some of those runs, `filling` first writes as much as the status says is free.
+//! - in some of those runs, `filling` first writes as much as the status says is free;
+//! - `protection` has runs of its own, which test what Weft says that a volume depends on.
 //!
 //! # Clocks
 //!
@@ -75,6 +76,7 @@ mod outages;
 mod ownership;
 mod plan;
 mod process;
+mod protection;
 mod raft;
 mod reach;
 mod recovery;
@@ -102,6 +104,7 @@ use host::Host;
 use multipath::Multipath;
 use nemesis::{Nemesis, heal_all};
 
+pub use protection::Trials;
 pub use steps::{Coverage, Fault, Step};
 
 /// The result of one run.
@@ -122,6 +125,8 @@ pub struct Outcome {
     pub commands: u64,
     /// The faults, and the protocol steps during which they struck.
     pub coverage: Coverage,
+    /// The trials of verdicts, in a run that [tests protection](tests_protection).
+    pub trials: Trials,
     /// Every failed check. Empty if the run passed.
     pub failures: Vec<String>,
 }
@@ -165,6 +170,12 @@ pub fn hides_last_shards(seed: u64) -> bool {
     plan::Plan::draw(seed).hides_last_shards
 }
 
+/// Whether `seed` tests the verdicts on volumes, and has no other workload.
+#[must_use]
+pub fn tests_protection(seed: u64) -> bool {
+    plan::Plan::draw(seed).tests_protection
+}
+
 /// Runs one seed to its end.
 #[must_use]
 pub fn run(seed: u64, trace: bool) -> Outcome {
@@ -176,65 +187,15 @@ pub fn run(seed: u64, trace: bool) -> Outcome {
         world.hand_over_jobs();
     }
     let cluster = Cluster::new(&world, plan);
-    let hosts: Vec<Rc<Host>> = (0..cluster.plan.hosts)
-        .map(|number| Host::start(&cluster, number))
-        .collect();
-    let rng = Rng::new(seed).fork(41);
-    for (number, host) in (0..).zip(&hosts) {
-        for task in 0..cluster.plan.depth {
-            host.work(rng.fork(number * 16 + task), task == 0);
-        }
-    }
-    for number in 0..cluster.plan.multipath {
-        let host = Host::start(&cluster, cluster.plan.hosts + cluster.plan.deletions + number);
-        let multipath = Multipath::start(&host, cluster.plan.kato);
-        for task in 0..cluster.plan.lanes {
-            let lane = u64::from(number) * cluster.plan.lanes + task;
-            multipath.work(rng.fork(4096 + lane), lane);
-        }
-    }
-    Nemesis::new(&cluster).schedule(&hosts[0]);
-    snapshots::schedule(&cluster);
-    dedup::schedule(&cluster);
-    let sharing = sharing::schedule(&cluster);
-    let length = cluster.plan.length + Duration::from_millis(200);
-    let backup = recovery::Backup::schedule(&cluster, length);
-    pass(&world, length);
-    cluster.stop_working();
     let mut failures = Vec::new();
-    if let Some(backup) = backup {
-        failures.extend(recovery::lose_metadata(&cluster, &backup).err());
-    }
-    heal_all(&cluster);
-    world.note(|| "all faults are over".to_owned());
-    await_answers(&cluster, &mut failures);
-    settle(&cluster, &hosts[0], &mut failures);
-    if cluster.plan.restart_all && failures.is_empty() {
-        world.note(|| "everything is killed and started again".to_owned());
-        for node in cluster.nodes() {
-            cluster.lose_power(node, (10, 500));
-        }
-        settle(&cluster, &hosts[0], &mut failures);
-    }
-    if cluster.plan.shape.is_small() && failures.is_empty() {
-        failures.extend(outages::run(&cluster, &hosts[0]).err());
-    } else if cluster.plan.damaged.is_none() && failures.is_empty() && losses::can_become_whole(&cluster) {
-        match losses::lose_spare_domains(&cluster) {
-            Ok(has_lost) => {
-                if losses::lose_tolerated_drives(&cluster) > 0 || has_lost {
-                    settle(&cluster, &hosts[0], &mut failures);
-                }
-            }
+    let mut trials = Trials::default();
+    if cluster.plan.tests_protection {
+        match protection::run(&cluster) {
+            Ok(made) => trials = made,
             Err(failure) => failures.push(failure),
         }
-    }
-    if cluster.plan.dedups && seed.is_multiple_of(2) && failures.is_empty() {
-        failures.extend(dedup::turn_off(&cluster).err());
-        settle(&cluster, &hosts[0], &mut failures);
-    }
-    if failures.is_empty() {
-        failures.extend(snapshots::verify(&cluster));
-        failures.extend(sharing.and_then(|sharing| sharing.verify(&cluster)));
+    } else {
+        failures = run_workload(&cluster);
     }
     let history = cluster.watch.take_history();
     failures.extend(snapshots::check_points(&cluster, &history));
@@ -256,16 +217,83 @@ pub fn run(seed: u64, trace: bool) -> Outcome {
         operations: history.len() as u64,
         commands: cluster.raft.applied(),
         coverage: cluster.coverage.borrow().clone(),
+        trials,
         failures,
     };
     cluster.dismantle();
     let left = (Rc::downgrade(&cluster), Rc::downgrade(&world));
-    drop((hosts, cluster, world));
+    drop((cluster, world));
     if left.0.strong_count() > 0 || left.1.strong_count() > 0 {
         let leak = "something of it outlives the seed: two things own each other".to_owned();
         outcome.failures.push(leak);
     }
     outcome
+}
+
+/// Runs hosts and operators under faults, and then the final checks. Returns the failed checks.
+fn run_workload(cluster: &Rc<Cluster>) -> Vec<String> {
+    let world = cluster.world();
+    let hosts: Vec<Rc<Host>> = (0..cluster.plan.hosts)
+        .map(|number| Host::start(cluster, number))
+        .collect();
+    let rng = Rng::new(world.seed()).fork(41);
+    for (number, host) in (0..).zip(&hosts) {
+        for task in 0..cluster.plan.depth {
+            host.work(rng.fork(number * 16 + task), task == 0);
+        }
+    }
+    for number in 0..cluster.plan.multipath {
+        let host = Host::start(cluster, cluster.plan.hosts + cluster.plan.deletions + number);
+        let multipath = Multipath::start(&host, cluster.plan.kato);
+        for task in 0..cluster.plan.lanes {
+            let lane = u64::from(number) * cluster.plan.lanes + task;
+            multipath.work(rng.fork(4096 + lane), lane);
+        }
+    }
+    Nemesis::new(cluster).schedule(&hosts[0]);
+    snapshots::schedule(cluster);
+    dedup::schedule(cluster);
+    let sharing = sharing::schedule(cluster);
+    let length = cluster.plan.length + Duration::from_millis(200);
+    let backup = recovery::Backup::schedule(cluster, length);
+    pass(&world, length);
+    cluster.stop_working();
+    let mut failures = Vec::new();
+    if let Some(backup) = backup {
+        failures.extend(recovery::lose_metadata(cluster, &backup).err());
+    }
+    heal_all(cluster);
+    world.note(|| "all faults are over".to_owned());
+    await_answers(cluster, &mut failures);
+    settle(cluster, &hosts[0], &mut failures);
+    if cluster.plan.restart_all && failures.is_empty() {
+        world.note(|| "everything is killed and started again".to_owned());
+        for node in cluster.nodes() {
+            cluster.lose_power(node, (10, 500));
+        }
+        settle(cluster, &hosts[0], &mut failures);
+    }
+    if cluster.plan.shape.is_small() && failures.is_empty() {
+        failures.extend(outages::run(cluster, &hosts[0]).err());
+    } else if cluster.plan.damaged.is_none() && failures.is_empty() && losses::can_become_whole(cluster) {
+        match losses::lose_spare_domains(cluster) {
+            Ok(has_lost) => {
+                if losses::lose_tolerated_drives(cluster) > 0 || has_lost {
+                    settle(cluster, &hosts[0], &mut failures);
+                }
+            }
+            Err(failure) => failures.push(failure),
+        }
+    }
+    if cluster.plan.dedups && world.seed().is_multiple_of(2) && failures.is_empty() {
+        failures.extend(dedup::turn_off(cluster).err());
+        settle(cluster, &hosts[0], &mut failures);
+    }
+    if failures.is_empty() {
+        failures.extend(snapshots::verify(cluster));
+        failures.extend(sharing.and_then(|sharing| sharing.verify(cluster)));
+    }
+    failures
 }
 
 /// How a planted bug was found.

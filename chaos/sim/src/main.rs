@@ -11,7 +11,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use weft_sim::{self as sim, Coverage, Outcome};
+use weft_sim::{self as sim, Coverage, Outcome, Trials};
 
 /// Seeds after which every fault has met every step. Measured.
 const SEEDS_FOR_EVERY_CELL: u64 = 1000;
@@ -53,6 +53,9 @@ struct Arguments {
     /// Runs only the seeds that leave the last shards of stripes on a drive that is offline.
     #[arg(long)]
     last_shards: bool,
+    /// Runs only the seeds that test the verdicts on volumes.
+    #[arg(long)]
+    protection: bool,
     /// Prints everything that happens.
     #[arg(long)]
     trace: bool,
@@ -75,6 +78,7 @@ impl Arguments {
             && (!self.zones || sim::has_zones(seed))
             && (!self.dedup || sim::dedups(seed))
             && (!self.last_shards || sim::hides_last_shards(seed))
+            && (!self.protection || sim::tests_protection(seed))
     }
 }
 
@@ -201,6 +205,7 @@ struct Total {
     events: Vec<u64>,
     faults: Vec<u64>,
     coverage: Coverage,
+    trials: Trials,
     failed: Vec<u64>,
 }
 
@@ -223,6 +228,7 @@ impl Total {
         self.events.push(outcome.events);
         self.faults.push(outcome.coverage.faults());
         self.coverage.merge(&outcome.coverage);
+        self.trials.add(outcome.trials);
         if !outcome.failures.is_empty() {
             println!("seed {} FAILED:", outcome.seed);
             for failure in outcome.failures.iter().take(6) {
@@ -255,6 +261,10 @@ impl Total {
             median(&mut self.events),
             median(&mut self.faults),
             median(&mut self.operations)
+        );
+        println!(
+            "trials of verdicts: {} during gaps, {} after waits, {} at rest",
+            self.trials.during_gaps, self.trials.after_waits, self.trials.at_rest
         );
         self.failed.sort_unstable();
         if !self.failed.is_empty() {

@@ -99,6 +99,8 @@ pub(super) struct Plan {
     /// Whether agents deallocate freed space.
     pub(super) deallocates: bool,
     pub(super) tiers: Option<Tiers>,
+    /// Whether the run is one of [`super::protection`].
+    pub(super) tests_protection: bool,
 }
 
 /// Blocks that one task of a host with several paths has for itself in each volume.
@@ -194,6 +196,7 @@ impl Plan {
             dedups: false,
             blinds_scan: false,
             hides_last_shards: false,
+            tests_protection: false,
         };
         if plan.drains_hung_drive {
             (plan.volumes, plan.threads, plan.length) = (2, 2, Duration::from_secs(17));
@@ -214,6 +217,8 @@ impl Plan {
         plan.blinds_scan = is_intact && !plan.drains_hung_drive && rng.chance(1, 6);
         if plan.rolled_back.len() == usize::from(m) && nodes > u32::from(k + m) && rng.chance(1, 2) {
             plan.hide_last_shards();
+        } else if rng.chance(1, 8) {
+            plan.test_protection(&mut rng);
         }
         plan
     }
@@ -257,7 +262,10 @@ impl Plan {
     /// Returns how many servers may be hurt at any time without an error at a host. Of two servers, each may hold the only
     /// copy of what was written while the other was hurt.
     pub(super) fn servers_to_spare(&self) -> usize {
-        if self.shape.is_small() {
+        if self.tests_protection {
+            // Some volumes have no parity.
+            0
+        } else if self.shape.is_small() {
             usize::from(self.shape.servers() > 2)
         } else {
             self.geometry.m.into()

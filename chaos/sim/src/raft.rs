@@ -185,6 +185,7 @@ impl Raft {
         });
         let mut violations = invariants::violations(&state);
         violations.extend(invariants::violations_between(&before, &state));
+        violations.extend(weft_state::model::protection_is_kept(&before, &state, &what));
         violations.extend(invariants::the_journal_has_every_change(&before, &state));
         for violation in violations {
             cluster

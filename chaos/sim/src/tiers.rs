@@ -22,10 +22,10 @@ use super::cluster::Cluster;
 use super::plan::Plan;
 use super::process::Process;
 
-const CAPACITY_POOL: PoolId = PoolId(1);
-const FAST_POOL: PoolId = PoolId(2);
+pub(super) const CAPACITY_POOL: PoolId = PoolId(1);
+pub(super) const FAST_POOL: PoolId = PoolId(2);
 /// It has the drives of the fast pool, and the volumes' geometry.
-const OTHER_POOL: PoolId = PoolId(3);
+pub(super) const OTHER_POOL: PoolId = PoolId(3);
 
 /// How long freed space waits for its deallocation.
 pub(super) const DEALLOCATION_DELAY: Duration = Duration::from_secs(1);
@@ -151,7 +151,8 @@ impl Cluster {
                 self.add_drive_of(node, tiers.fast_mib, Media::SCM);
             }
         }
-        let others = (!shape.is_small()).then_some(("other", self.plan.geometry));
+        let others =
+            (!shape.is_small() || self.plan.tests_protection).then_some(("other", self.plan.geometry));
         for (name, geometry) in [("fast", tiers.fast_geometry)].into_iter().chain(others) {
             let new = NewPool {
                 name: name.into(),

@@ -58,7 +58,7 @@ pub(super) struct Watch {
     /// The volumes whose deletion has finished. Their late writes land in chunks that belong to no band.
     deleted: RefCell<BTreeSet<VolumeId>>,
     stale: Cell<bool>,
-    /// The volumes are encrypted.
+    /// All volumes are encrypted.
     encrypts: bool,
     holders: RefCell<BTreeMap<(DriveId, u32), Holder>>,
     rows: RefCell<HashMap<(BandId, u8, u32), u64, FixedState>>,
@@ -499,7 +499,8 @@ impl Watch {
                 lba: record.lba.0 as u32,
             };
             let mut value = observe_stored(block, stored);
-            if self.encrypts {
+            let volume = state.map.volumes.get(&band.volume);
+            if self.encrypts || volume.is_some_and(|volume| volume.services.key.is_some()) {
                 if matches!(value, Value::Written { .. }) {
                     self.violation(format!("{block:?} lands in {} as plaintext", band.id));
                 }

@@ -58,6 +58,17 @@ fn a_dozen_seeds_pass() {
 }
 
 #[test]
+fn verdicts_hold_without_the_drives_that_they_call_needless() {
+    let mut trials = sim::Trials::default();
+    for seed in (0..).filter(|seed| sim::tests_protection(*seed)).take(3) {
+        let outcome = sim::run(seed, false);
+        assert_eq!(outcome.failures, Vec::<String>::new(), "seed {seed}");
+        trials.add(outcome.trials);
+    }
+    assert!(trials.during_gaps > 0 && trials.after_waits > 0, "{trials:?}");
+}
+
+#[test]
 #[ignore = ".ci/full slow"]
 fn a_hundred_seeds_pass_and_have_every_kind_of_fault() {
     let coverage = assert_passed(100..200);

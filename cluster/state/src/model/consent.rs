@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{PoolId, VolumeId};
 
 use super::promise::Promises;
@@ -159,7 +160,7 @@ impl ClusterState {
         let intentions = self.intentions();
         let reply = self.execute(command.clone())?;
         let lowered = self.lowered_since(&map, &intentions, &command);
-        if lowered.is_empty() {
+        if lowered.is_empty() || planted(Bug::LowerUnasked) {
             return Ok(reply);
         }
         // These commands change only the map, and the spread that follows from a pool's classes.
@@ -281,9 +282,20 @@ pub fn protection_is_kept(before: &ClusterState, after: &ClusterState, command: 
         };
         let was = old.of(volume);
         let is = new.of(&after.map.volumes[&id]);
+        // A root may report blocks that were shared before the volume's promise rose.
+        let floor = if commands.iter().any(|command| {
+            matches!(
+                command,
+                Command::PublishRoot { .. } | Command::FinishTakeover { .. }
+            )
+        }) {
+            was_intended.with_sources.least(was.achieved)
+        } else {
+            was_intended.with_sources
+        };
         let is_kept = is.achieved.drives >= was.achieved.drives
             && (is.is_encrypted || !was.is_encrypted)
-            && (intended.with_sources.covers(was_intended.with_sources) || !has_same_drives);
+            && (intended.with_sources.covers(floor) || !has_same_drives);
         if !is_kept
             && !commands
                 .iter()

@@ -1,6 +1,7 @@
 //! Keeps a store as safe as each volume whose blocks it has.
 
 use weft_proto::band::Geometry;
+use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::VolumeId;
 
 use super::Store;
@@ -41,7 +42,11 @@ impl ClusterState {
             let protection = assessor.of(store);
             Strengths {
                 promised: protection.promised,
-                achieved: protection.achieved,
+                achieved: if planted(Bug::StorePromiseCounts) {
+                    protection.promised
+                } else {
+                    protection.achieved
+                },
             }
         })
     }
