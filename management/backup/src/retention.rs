@@ -45,28 +45,43 @@ pub fn expired<'a>(entries: &[&'a Entry], retention: &Retention, unix_now: u64) 
 }
 
 /// Like [`expired`], for the scheduled backups of one volume. Each backup expires only under the retention that
-/// `retention_under` returns for the rules that the backup records. A backup of a release that recorded none has the rules of the
-/// next newer backup.
+/// `retention_under` returns for the rules that the backup records.
+///
+/// A backup of a release that recorded no rules has the rules of the next newer backup. If those rules would never have kept
+/// so many such backups, the volume has come from another schedule, and the backups have all `possible` rules.
 #[doc(hidden)]
 #[must_use]
 pub fn expired_under_own_rules<'a>(
     entries: &[&'a Entry],
+    possible: &BackupRules,
     retention_under: impl Fn(&BackupRules) -> Retention,
     unix_now: u64,
 ) -> Vec<&'a Entry> {
     let mut newest_first = entries.to_vec();
     newest_first.sort_by_key(|entry| Reverse(entry.sequence()));
-    let mut rules = &BackupRules::default();
+    let without_rules = entries
+        .iter()
+        .copied()
+        .filter(|entry| recorded_rules(entry).is_none());
+    let without_rules = Vec::from_iter(without_rules.filter(|entry| entry.is_intact()));
+    let mut of_newer = &BackupRules::default();
+    let mut inherited = None;
     let mut groups: Vec<(Retention, BTreeSet<*const Entry>)> = Vec::new();
     for entry in newest_first {
-        let origin = entry
-            .manifest
-            .as_ref()
-            .and_then(|manifest| manifest.origin.as_ref());
-        if let Some(origin) = origin.filter(|origin| !origin.rules.is_empty()) {
-            rules = &origin.rules;
-        }
-        let retention = retention_under(rules);
+        let retention = if let Some(rules) = recorded_rules(entry) {
+            of_newer = rules;
+            retention_under(rules)
+        } else {
+            *inherited.get_or_insert_with(|| {
+                let retention = retention_under(of_newer);
+                let is_plausible = expired(&without_rules, &retention, unix_now).is_empty();
+                if is_plausible {
+                    retention
+                } else {
+                    retention_under(possible)
+                }
+            })
+        };
         match groups.iter_mut().find(|(known, _)| *known == retention) {
             Some((_, members)) => _ = members.insert(entry),
             None => groups.push((retention, BTreeSet::from([std::ptr::from_ref(entry)]))),
@@ -77,6 +92,11 @@ pub fn expired_under_own_rules<'a>(
         all.filter(move |entry| members.contains(&std::ptr::from_ref(*entry)))
     };
     groups.into_iter().flat_map(of_group).collect()
+}
+
+fn recorded_rules(entry: &Entry) -> Option<&BackupRules> {
+    let rules = &entry.manifest.as_ref()?.origin.as_ref()?.rules;
+    (!rules.is_empty()).then_some(rules)
 }
 
 fn month(at: u64) -> u64 {

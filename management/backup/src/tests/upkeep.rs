@@ -1,8 +1,9 @@
 //! Repositories over time: damage, retention, killed commands and other programs' files.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
 
-use weft_state::services::Retention;
+use weft_state::services::{BackupRules, BackupSchedule, Retention};
 
 use super::*;
 
@@ -105,6 +106,53 @@ async fn retention_follows_the_calendar_and_survives_wrong_clocks() {
     entries[39].has_damaged_object = true;
     entries[38].is_complete = false;
     assert_eq!(kept(&entries, r#"{"keep": 2}"#), [2, 37, 38, 39, 40]);
+}
+
+#[tokio::test]
+async fn a_backup_expires_only_under_a_schedule_that_may_have_taken_it() {
+    let (_directory, _, repository) = repository(&[]).await;
+    volume_with([]).back_up(&repository, false).await.unwrap();
+    let template = repository.list(None).await.unwrap().remove(0);
+    let rules = |keep: u32| -> BackupRules {
+        let schedule = BackupSchedule {
+            every_seconds: 60,
+            retention: Retention {
+                keep,
+                ..Retention::default()
+            },
+            verify_every_seconds: 0,
+        };
+        serde_json::from_value(serde_json::json!({ "pool:1": schedule })).unwrap()
+    };
+    // Each backup is given by the `keep` that it records, from the oldest on. The present schedule keeps 2, and another 9.
+    let gone = |recorded: &[Option<u32>]| {
+        let entries = Vec::from_iter((1..).zip(recorded).map(|(number, keep)| {
+            let mut entry = template.clone();
+            let manifest = entry.manifest.as_mut().unwrap();
+            manifest.description.snapshot_number = number;
+            manifest.origin = Some(Origin {
+                cluster: "c".into(),
+                cluster_id: "1".into(),
+                generation: 0,
+                is_scheduled: true,
+                uptime: 0,
+                rules: keep.map(rules).unwrap_or_default(),
+            });
+            entry
+        }));
+        let retention_under = |recorded: &BackupRules| Retention {
+            keep: if *recorded == rules(9) { 9 } else { 2 },
+            ..Retention::default()
+        };
+        let gone = expired_under_own_rules(&Vec::from_iter(&entries), &rules(9), retention_under, 0);
+        BTreeSet::from_iter(gone.iter().map(|entry| entry.sequence().unwrap()[1]))
+    };
+    let [short, long] = [Some(2), Some(9)];
+    assert_eq!(gone(&[long, long, short, short, short]), [3].into());
+    assert_eq!(gone(&[None, None, long, short, short]), [].into());
+    assert_eq!(gone(&[None, None, short]), [1].into());
+    assert_eq!(gone(&[None, None, None]), [].into());
+    assert_eq!(gone(&[None, None, None, short, short, short]), [4].into());
 }
 
 #[tokio::test]

@@ -147,6 +147,7 @@ impl Work {
                         .filter(|entry| entry.manifest.as_ref().is_some_and(Manifest::is_scheduled));
                     let expired = weft_backup::expired_under_own_rules(
                         &Vec::from_iter(scheduled),
+                        &self.map.possible_backup_rules(volume, &self.assignment.name),
                         |rules| {
                             self.map
                                 .retention_under(rules, volume, &self.assignment.name, schedule)

@@ -16,7 +16,7 @@ const OWN: &str = "volume";
 pub struct BackupRules(BTreeMap<String, BackupSchedule>);
 
 impl BackupRules {
-    /// Whether no schedule is recorded, as in a backup by hand or by a release before 0.3.
+    /// Whether no schedule is recorded, as in a backup by hand or by a release without level 8.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -57,6 +57,13 @@ impl ClusterMap {
     pub fn backup_rules(&self, volume: &Volume, repository: &str) -> BackupRules {
         let covering = self.rules_for(volume, repository).filter(|(.., covers)| *covers);
         BackupRules(covering.map(|(name, schedule, _)| (name, schedule)).collect())
+    }
+
+    /// Returns the schedules for `repository` that `volume` would have in any pool, with any labels.
+    #[must_use]
+    pub fn possible_backup_rules(&self, volume: &Volume, repository: &str) -> BackupRules {
+        let rules = self.rules_for(volume, repository);
+        BackupRules(rules.map(|(name, schedule, _)| (name, schedule)).collect())
     }
 
     /// Returns the retention of a backup of `volume` that was taken under `rules`. The volume's `present` schedule can only
