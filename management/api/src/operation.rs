@@ -7,7 +7,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::rejection::RawPathParamsRejection;
 use axum::extract::{RawPathParams, Request};
-use axum::http::{Method, StatusCode, header};
+use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodFilter, on};
 use futures_util::future::LocalBoxFuture;
@@ -21,6 +21,9 @@ use crate::request::{self, json_response};
 use crate::tasks::Task;
 use crate::wording::Fields;
 use crate::{Caller, Failure, PREFIX, Service};
+
+/// Most warnings of one response. Proxies limit the size of headers.
+const WARNINGS_MAX: usize = 10;
 
 /// A request whose caller is known.
 pub(crate) struct Call {
@@ -85,6 +88,30 @@ impl<T: Serialize + JsonSchema + 'static> Reply for Json<T> {
 
     fn respond(self) -> Response {
         json_response(StatusCode::OK, &self.0)
+    }
+}
+
+/// A reply with the header `Weft-Warning` for each warning of a change.
+pub(crate) struct Warned<R> {
+    pub(crate) reply: R,
+    pub(crate) warnings: Vec<String>,
+}
+
+impl<R: Reply> Reply for Warned<R> {
+    const STATUSES: &[(u16, &str)] = R::STATUSES;
+
+    fn content(generator: &mut SchemaGenerator) -> Content {
+        R::content(generator)
+    }
+
+    fn respond(self) -> Response {
+        let mut response = self.reply.respond();
+        for warning in self.warnings.iter().take(WARNINGS_MAX) {
+            let value = HeaderValue::try_from(warning.escape_default().to_string());
+            let value = value.expect("escaped text has only printable ASCII");
+            response.headers_mut().append("weft-warning", value);
+        }
+        response
     }
 }
 

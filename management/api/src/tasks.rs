@@ -14,7 +14,7 @@ use weft_client::{Client, ScrubStatus, Target};
 use weft_transfer::Observer;
 
 use crate::failure::Result;
-use crate::operation::Call;
+use crate::operation::{Call, Warned};
 use crate::{Caller, Failure};
 
 /// Jobs that run at once.
@@ -156,6 +156,17 @@ impl Work {
             TaskState::Running
         };
         Ok(task)
+    }
+
+    /// Returns the task of work that a change with these `warnings` has started.
+    pub(crate) async fn started(
+        self,
+        call: &Call,
+        subject: &str,
+        warnings: Vec<String>,
+    ) -> Result<Warned<Task>> {
+        let reply = self.task(call.client(), subject).await?;
+        Ok(Warned { reply, warnings })
     }
 
     /// Lists the work that the cluster's state shows, without its progress.

@@ -79,8 +79,10 @@ pub(super) fn operations() -> Vec<Operation> {
             &["drive drain"],
             "Move all data off a drive",
             async |call, given: Consent| {
-                given.client(&call).drain(Target::Drive(&call["drive"])).await?;
-                Work::DrainDrive.task(call.client(), &call["drive"]).await
+                let marked = given.client(&call).drain(Target::Drive(&call["drive"])).await?;
+                Work::DrainDrive
+                    .started(&call, &call["drive"], marked.warnings)
+                    .await
             },
         ),
     ]

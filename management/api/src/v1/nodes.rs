@@ -91,8 +91,10 @@ pub(super) fn operations() -> Vec<Operation> {
             &["node drain"],
             "Move all data and volumes off a node",
             async |call, given: Consent| {
-                given.client(&call).drain(Target::Node(&call["node"])).await?;
-                Work::DrainNode.task(call.client(), &call["node"]).await
+                let marked = given.client(&call).drain(Target::Node(&call["node"])).await?;
+                Work::DrainNode
+                    .started(&call, &call["node"], marked.warnings)
+                    .await
             },
         ),
         Operation::new(

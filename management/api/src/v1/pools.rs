@@ -7,7 +7,7 @@ use weft_proto::band::{Geometry, PARITY_SHARDS_MAX};
 use weft_transfer::Observer as _;
 
 use crate::failure::{Failure, Result};
-use crate::operation::{Call, Created, Json, Nothing, Operation};
+use crate::operation::{Call, Created, Json, Nothing, Operation, Warned};
 use crate::paging::Paging;
 use crate::tasks::{Task, Work};
 use crate::values::{Bounded, Class, Codec, Domain, ErasureCode, INTEGER_MAX, Name, Room};
@@ -155,7 +155,7 @@ struct Change {
     allow_less_protection: bool,
 }
 
-async fn change(call: Call, given: Change) -> Result<Json<PoolInfo>> {
+async fn change(call: Call, given: Change) -> Result<Warned<Json<PoolInfo>>> {
     if given.no_fast_pool && given.fast_pool.is_some() {
         return Err(Failure::conflict("give either `fast_pool` or `no_fast_pool`"));
     }
@@ -179,7 +179,10 @@ async fn change(call: Call, given: Change) -> Result<Json<PoolInfo>> {
         .client()
         .allowing_less_protection(given.allow_less_protection);
     let changed = client.change_pool(&call["pool"], &change).await?;
-    Ok(Json(call.client().pool_after(&changed).await?.info))
+    Ok(Warned {
+        reply: Json(client.pool_after(&changed).await?.info),
+        warnings: changed.warnings,
+    })
 }
 
 async fn estimate(call: Call, _: Nothing) -> Result<Task> {

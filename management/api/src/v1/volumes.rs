@@ -10,7 +10,7 @@ use weft_state::services::Qos;
 use super::{Consent, Force, POLL_INTERVAL};
 use crate::Failure;
 use crate::failure::Result;
-use crate::operation::{Call, Created, Json, Nothing, Operation};
+use crate::operation::{Call, Created, Json, Nothing, Operation, Warned};
 use crate::paging::Paging;
 use crate::tasks::{Task, Work};
 use crate::values::{
@@ -114,13 +114,10 @@ pub(super) fn operations() -> Vec<Operation> {
             &["volume set"],
             "Change a volume's erasure code",
             async |call, given: Reencode| {
-                let client = call
-                    .client()
-                    .allowing_less_protection(given.allow_less_protection);
-                client
-                    .set_volume_geometry(&call["volume"], given.ec.0, given.no_redundancy)
-                    .await?;
-                Work::Reencode.task(call.client(), &call["volume"]).await
+                let mut change = VolumeChange::default();
+                change.geometry = Some(given.ec.0);
+                change.no_redundancy = given.no_redundancy;
+                start(&call, Work::Reencode, &change, given.allow_less_protection).await
             },
         ),
         Operation::new(
@@ -133,11 +130,7 @@ pub(super) fn operations() -> Vec<Operation> {
                 change.pool = Some(given.pool.0);
                 change.geometry = given.ec.map(|ec| ec.0);
                 change.no_redundancy = given.no_redundancy;
-                let client = call
-                    .client()
-                    .allowing_less_protection(given.allow_less_protection);
-                client.change_volume(&call["volume"], &change).await?;
-                Work::PoolMove.task(call.client(), &call["volume"]).await
+                start(&call, Work::PoolMove, &change, given.allow_less_protection).await
             },
         ),
         Operation::new(
@@ -148,11 +141,7 @@ pub(super) fn operations() -> Vec<Operation> {
             async |call, given: Consent| {
                 let mut change = VolumeChange::default();
                 change.cancel_move = true;
-                given
-                    .client(&call)
-                    .change_volume(&call["volume"], &change)
-                    .await?;
-                Work::PoolMove.task(call.client(), &call["volume"]).await
+                start(&call, Work::PoolMove, &change, given.allow_less_protection).await
             },
         ),
         Operation::new(
@@ -246,6 +235,13 @@ struct Selection {
     limit: Option<Bounded<1, 1000>>,
     /// The field `next` of the previous page.
     after: Option<String>,
+}
+
+/// Makes a change that starts `work`.
+async fn start(call: &Call, work: Work, change: &VolumeChange, has_consent: bool) -> Result<Warned<Task>> {
+    let client = call.client().allowing_less_protection(has_consent);
+    let changed = client.change_volume(&call["volume"], change).await?;
+    work.started(call, &call["volume"], changed.warnings).await
 }
 
 async fn info(call: &Call, name: &str) -> Result<Json<VolumeInfo>> {
@@ -373,7 +369,7 @@ struct Change {
     no_flatten: Option<bool>,
 }
 
-async fn change(call: Call, given: Change) -> Result<Json<VolumeInfo>> {
+async fn change(call: Call, given: Change) -> Result<Warned<Json<VolumeInfo>>> {
     let mut change = VolumeChange::default();
     change.name = given.name.map(|name| name.0);
     change.size_bytes = given.size_bytes.map(|size| size.0);
@@ -388,7 +384,10 @@ async fn change(call: Call, given: Change) -> Result<Json<VolumeInfo>> {
         .labels
         .extend(labels.map(|(key, value)| (key, value.map(|value| value.0))));
     let changed = call.client().change_volume(&call["volume"], &change).await?;
-    Ok(Json(call.client().volume_after(&changed).await?.info))
+    Ok(Warned {
+        reply: Json(call.client().volume_after(&changed).await?.info),
+        warnings: changed.warnings,
+    })
 }
 
 #[derive(Deserialize, JsonSchema)]
