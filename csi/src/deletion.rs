@@ -24,7 +24,7 @@ const CREATION_SECONDS: u64 = 3600;
 
 /// Whether a user has taken the snapshot, holds it or has attached it.
 fn is_wanted(snapshot: &Snapshot) -> bool {
-    let is_automatic = snapshot.schedule.is_some() || snapshot.is_internal();
+    let is_automatic = snapshot.schedule.is_some() || snapshot.was_scheduled || snapshot.is_internal();
     !is_automatic || snapshot.operator_holds().next().is_some() || !snapshot.allowed_hosts.is_empty()
 }
 

@@ -63,14 +63,20 @@ impl Client {
         self.propose_volume(&map, spec, command.into()).await
     }
 
-    /// Has a clone copy what it reads from its base, in the background. Any other volume is independent already.
+    /// Has a clone copy what it reads from its base, in the background. Any other volume is independent already. A
+    /// flattening that the cluster has started goes on outside the healing budget.
     ///
     /// # Errors
     /// `Refused` if the pool has no room for the copies.
     pub async fn flatten_volume(&self, name: &str) -> Result<FlattenProgress> {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
-        if volume.services.base.is_some_and(|base| !base.is_flattening) {
+        let is_automatic = volume.services.flattening.closes_gap;
+        if volume
+            .services
+            .base
+            .is_some_and(|base| !base.is_flattening || is_automatic)
+        {
             self.check_bases(&map, volume).await?;
             self.check_room_to_flatten(&map, volume).await?;
             self.propose(ServiceCommand::Flatten { volume: volume.id }.into())
@@ -127,7 +133,8 @@ impl Client {
             .with_hint("add drives or delete data first, or raise the pool's quota if it has one"))
     }
 
-    /// Stops a flattening. The clone keeps its base and what it has copied, so a later one copies only the rest. If the cluster had started the flattening, it does not start another.
+    /// Stops a flattening. The clone keeps its base and what it has copied, so a later one copies only the rest.
+    /// The cluster then starts no flattening of this clone by itself.
     pub async fn cancel_flatten(&self, name: &str) -> Result<FlattenProgress> {
         let volume = volume_named(&self.map().await?, name)?.id;
         self.propose(ServiceCommand::CancelFlatten { volume }.into())

@@ -108,7 +108,7 @@ impl Client {
     }
 }
 
-/// Returns the named volumes with the bases and stores that hold their data, or all volumes if there are no names.
+/// Returns the named volumes, followed by the bases and stores that hold their data, or all volumes if there are no names.
 fn select<'a>(map: &'a ClusterMap, names: &[String]) -> Result<Vec<&'a Volume>> {
     let mut selected = BTreeSet::new();
     for name in names {
@@ -121,5 +121,7 @@ fn select<'a>(map: &'a ClusterMap, names: &[String]) -> Result<Vec<&'a Volume>> 
         );
     }
     let is_selected = |volume: &&Volume| names.is_empty() || selected.contains(&volume.id);
-    Ok(map.existing_volumes().filter(is_selected).collect())
+    let mut volumes = Vec::from_iter(map.existing_volumes().filter(is_selected));
+    volumes.sort_by_key(|volume| !names.contains(&volume.name));
+    Ok(volumes)
 }

@@ -55,14 +55,14 @@ impl NewVolumeArgs {
 #[derive(Debug, Args)]
 pub(crate) struct FlattenArgs {
     /// Let the clone keep reading from its base, even if the base has less parity, is not encrypted, or stays in the pool
-    /// that the clone leaves. Otherwise Weft flattens such a clone in the background.
-    #[arg(long)]
-    no_flatten: bool,
+    /// that the clone leaves. Otherwise, and with --no-flatten=false, Weft flattens such a clone in the background.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    no_flatten: Option<bool>,
 }
 
 impl FlattenArgs {
     pub(crate) fn set(&self, extra: &mut ExtraOptions) {
-        extra.no_flatten = self.no_flatten.then_some(true);
+        extra.no_flatten = self.no_flatten;
     }
 }
 

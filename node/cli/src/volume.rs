@@ -487,8 +487,13 @@ fn change_text(change: &VolumeChange, changed: &ChangedVolume) -> String {
             None => format!("volume {name} has no labels\n"),
         };
     }
-    if change.extra.no_flatten == Some(true) {
-        text += &format!("volume {name} is flattened only on request\n");
+    if let Some(no_flatten) = change.extra.no_flatten {
+        let verb = if no_flatten {
+            "does not flatten"
+        } else {
+            "may flatten"
+        };
+        text += &format!("Weft {verb} volume {name} to close a gap in its protection\n");
     }
     if change.unpin {
         text += &match &changed.unpinned_from {

@@ -8,7 +8,7 @@ use super::check::{Code, Findings, Severity};
 use super::dedup::STORE_DAMAGE_ACTION;
 use super::{Tolerance, VolumeStatus};
 use crate::map::Volume;
-use crate::model::{Closing, Operation, Protection, Source, SourceRole};
+use crate::model::{Closing, Gap, Operation, Protection, Source, SourceRole};
 use crate::redundancy::VolumeHealth;
 use crate::{ClusterMap, ClusterState};
 
@@ -145,7 +145,7 @@ pub(super) fn count_copies(
         let copies = protection
             .gaps
             .iter()
-            .filter(|gap| gap.holder != *id && gap.closing == Closing::Copying);
+            .filter(|gap| gap.holder != *id && matches!(gap.closing, Closing::Copying | Closing::Waiting));
         let bytes: u64 = copies.map(|gap| gap.remaining_bytes.max(1)).sum();
         if let Some(status) = volumes.get_mut(id) {
             status.recovery.progress.reencode_bytes += bytes;
@@ -161,15 +161,17 @@ pub(super) fn check_gaps(
     is_visible: impl Fn(&Volume) -> bool,
     found: &mut Findings,
 ) {
-    for volume in map.volumes_for(Operation::Provision) {
-        let Some(protection) = protections.get(&volume.id) else {
-            continue;
-        };
+    let volumes = map.volumes_for(Operation::Provision);
+    let mut verdicts =
+        Vec::from_iter(volumes.filter_map(|volume| Some((volume, protections.get(&volume.id)?))));
+    // A check has the action of its first volume.
+    verdicts.sort_by_key(|(_, protection)| !protection.gaps.iter().any(Gap::is_blocked));
+    for (volume, protection) in verdicts {
         let gaps = protection
             .gaps
             .iter()
             .filter(|gap| gap.is_risk(protection) || gap.is_blocked());
-        if let Some(gap) = gaps.min_by_key(|gap| gap.closing == Closing::Declined) {
+        if let Some(gap) = gaps.min_by_key(|gap| (gap.closing == Closing::Declined, !gap.is_blocked())) {
             let severity = if gap.closing == Closing::Declined {
                 Severity::Note
             } else {

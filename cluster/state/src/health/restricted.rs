@@ -40,14 +40,15 @@ impl ClusterHealth {
         }
         let is_own = |volume: &Volume| pools.contains(&volume.pool);
         protection::check_gaps(map, &self.protection, is_own, &mut found);
-        for (id, _) in self
-            .protection
-            .iter()
-            .filter(|(_, protection)| protection.is_damaged)
-        {
+        for (id, protection) in &self.protection {
             let volume = &map.volumes[id];
-            if volume.allows(Operation::Count) {
+            if !protection.is_damaged || !volume.allows(Operation::Count) {
+                continue;
+            }
+            if protection.has_unrepaired {
                 found.add(Code::DataDamaged, Severity::Error, &volume.name, "", ACTION);
+            } else {
+                found.add(Code::BlocksLost, Severity::Warning, &volume.name, "", ACTION);
             }
         }
         let full = self.pools.iter().filter(|(_, capacity)| capacity.full);

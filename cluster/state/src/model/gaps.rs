@@ -115,11 +115,11 @@ impl Gap {
         let flatten = format!("`weft volume flatten {name} --wait`");
         match self.closing {
             Closing::Copying if is_base => format!(
-                "Weft is copying that data; follow it with {flatten}, or decline it with `weft volume flatten {name} \
-                 --cancel`"
+                "Weft is copying that data; {flatten} hastens the copy, and `weft volume flatten {name} \
+                 --cancel` declines it"
             ),
             Closing::Copying | Closing::BySource => {
-                "Weft is rewriting that data; follow it with `weft rebuild watch`".to_owned()
+                "Weft rewrites that data in the background; `weft rebuild watch` shows the progress, or what blocks it".to_owned()
             }
             Closing::Waiting => {
                 "Weft copies that data as soon as earlier copies have ended and the drives are up".to_owned()

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use weft_proto::band::Band;
+use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{IncarnationId, PoolId, VolumeId};
 use weft_proto::units::MIB;
 
@@ -33,6 +34,9 @@ pub struct Protection {
     /// Whether a scrub or a salvage has found blocks that cannot be read.
     #[serde(skip_serializing_if = "is_default")]
     pub is_damaged: bool,
+    /// Whether a scrub has found such blocks. The blocks that a salvage has lost were given up by an operator.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_unrepaired: bool,
     /// Whether a recovery has not found a base or a store that the volume needs.
     #[serde(skip_serializing_if = "is_default")]
     pub lacks_source: bool,
@@ -53,6 +57,7 @@ impl Protection {
         self.is_encrypted &= source.is_encrypted;
         self.pools.extend(&source.pools);
         self.is_damaged |= source.is_damaged;
+        self.has_unrepaired |= source.has_unrepaired;
         self.lacks_source |= source.lacks_source;
     }
 }
@@ -99,6 +104,7 @@ impl<'a> Assessor<'a> {
             is_encrypted: volume.services.key.is_some(),
             pools: map.tiers(volume).map(|(pool, _)| pool.id).collect(),
             is_damaged: volume.has_unreadable_blocks(),
+            has_unrepaired: volume.scrub.has_unrepaired(),
             ..Protection::default()
         };
         // New writes get the former placement until the next epoch.
@@ -143,7 +149,7 @@ impl<'a> Assessor<'a> {
         } else if let Some(fast) = map.fast_pool_of(own).filter(|fast| shape.lies_in(fast)) {
             self.promises.restored(fast, fast.geometry)
         } else {
-            return Some(Cause::FormerPool);
+            return Some(Cause::FormerPool).filter(|_| !planted(Bug::MoveEndsEarly));
         };
         if shape.geometry.m < promised.drives {
             return Some(Cause::FormerCode);
@@ -156,6 +162,12 @@ impl<'a> Assessor<'a> {
             protection.lacks_source = true;
             return;
         };
+        if planted(match source.role {
+            SourceRole::Base => Bug::VerdictForgetsBase,
+            SourceRole::Store => Bug::VerdictForgetsStore,
+        }) {
+            return;
+        }
         let of_holder = self.of(holder).clone();
         protection.include(&of_holder);
         let Some(remedies) = &self.remedies else { return };

@@ -28,6 +28,9 @@ pub struct Flattening {
     /// The clone was moved to another pool, so the data that it inherits should be in that pool too.
     #[serde(skip_serializing_if = "is_default")]
     pub follows_move: bool,
+    /// The value of `follows_move` before the move that can still be cancelled.
+    #[serde(skip_serializing_if = "is_default")]
+    pub followed_earlier_move: bool,
     /// The leader has started the flattening. It runs within the healing budget, and ends if the gap does.
     #[serde(skip_serializing_if = "is_default")]
     pub closes_gap: bool,

@@ -125,13 +125,16 @@ impl Services {
                 .schedules
                 .get(every)
                 .is_none_or(|old| schedule.keep < old.keep);
-            let mut taken = Vec::from_iter(
+            let taken = Vec::from_iter(
                 self.snapshots
                     .values_mut()
                     .filter(|one| one.schedule == Some(*every)),
             );
             if keeps_fewer && chosen != Some(*every) && taken.len() > schedule.keep as usize {
-                taken.iter_mut().for_each(|snapshot| snapshot.schedule = None);
+                for snapshot in taken {
+                    snapshot.schedule = None;
+                    snapshot.was_scheduled = true;
+                }
             }
         }
     }

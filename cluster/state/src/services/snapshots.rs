@@ -63,6 +63,9 @@ pub struct Snapshot {
     /// are not counted. Level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_lack_blocks: bool,
+    /// A schedule has taken the snapshot, and no schedule deletes it any more. Level 8.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_scheduled: bool,
 }
 
 impl Snapshot {
@@ -226,6 +229,7 @@ impl ClusterState {
                 state: SnapshotState::Requested,
                 group,
                 schedule: new.schedule,
+                was_scheduled: false,
                 allowed_hosts: BTreeSet::new(),
                 uptime: None,
                 holds: BTreeMap::new(),

@@ -271,6 +271,6 @@ fn a_schedule_that_takes_over_deletes_no_snapshot_of_the_former_one() {
         services
             .snapshots
             .values()
-            .all(|snapshot| snapshot.schedule.is_none())
+            .all(|snapshot| snapshot.schedule.is_none() && snapshot.was_scheduled)
     );
 }

@@ -364,6 +364,7 @@ impl ClusterState {
         services.last_snapshot += 1;
         let snapshot = Snapshot {
             may_lack_blocks: false,
+            was_scheduled: false,
             name: format!("pass-{}", services.last_snapshot),
             uuid,
             created_at: result.started_at.saturating_add(result.seconds),
