@@ -47,8 +47,8 @@ pub fn expired<'a>(entries: &[&'a Entry], retention: &Retention, unix_now: u64) 
 /// Like [`expired`], for the scheduled backups of one volume. Each backup expires only under the retention that
 /// `retention_under` returns for the rules that the backup records.
 ///
-/// A backup of a release that recorded no rules has the rules of the next newer backup. If those rules would never have kept
-/// so many such backups, the volume has come from another schedule, and the backups have all `possible` rules.
+/// The backups of other rules may be more frequent, and must not use up the count `keep`. So a backup stays until its own rules
+/// have made that many newer backups, or would have made them.
 #[doc(hidden)]
 #[must_use]
 pub fn expired_under_own_rules<'a>(
@@ -57,41 +57,66 @@ pub fn expired_under_own_rules<'a>(
     retention_under: impl Fn(&BackupRules) -> Retention,
     unix_now: u64,
 ) -> Vec<&'a Entry> {
-    let mut newest_first = entries.to_vec();
-    newest_first.sort_by_key(|entry| Reverse(entry.sequence()));
+    let ruled = with_rules(entries, possible, &retention_under, unix_now);
+    let mut distinct = Vec::new();
+    for (_, rules) in &ruled {
+        if !distinct.contains(rules) {
+            distinct.push(*rules);
+        }
+    }
+    let has = |list: &[&Entry], entry: &Entry| list.iter().any(|other| std::ptr::eq(*other, entry));
+    let mut gone = Vec::new();
+    for rules in distinct {
+        let retention = retention_under(rules);
+        let own = ruled.iter().filter(|(_, other)| other.has_same_owners(rules));
+        let outnumbered = expired(
+            &Vec::from_iter(own.map(|(entry, _)| *entry)),
+            &retention,
+            unix_now,
+        );
+        let span_seconds = rules.longest_interval().saturating_mul(retention.keep.into());
+        let by_age = Retention {
+            keep_within_seconds: retention.keep_within_seconds.max(span_seconds),
+            ..retention
+        };
+        let outdated = expired(entries, &by_age, unix_now);
+        let members = ruled.iter().filter(|(_, other)| *other == rules);
+        let members = members.map(|(entry, _)| *entry);
+        gone.extend(members.filter(|entry| has(&outnumbered, entry) || has(&outdated, entry)));
+    }
+    gone
+}
+
+/// Returns each backup with its rules. A backup of a release that recorded none has the rules of the next newer backup. If
+/// those rules would never have kept so many such backups, the volume has come from another schedule, and the backups have
+/// all `possible` rules.
+fn with_rules<'a: 'r, 'r>(
+    entries: &[&'a Entry],
+    possible: &'r BackupRules,
+    retention_under: impl Fn(&BackupRules) -> Retention,
+    unix_now: u64,
+) -> Vec<(&'a Entry, &'r BackupRules)> {
     let without_rules = entries
         .iter()
         .copied()
         .filter(|entry| recorded_rules(entry).is_none());
     let without_rules = Vec::from_iter(without_rules.filter(|entry| entry.is_intact()));
-    let mut of_newer = &BackupRules::default();
+    let mut newest_first = entries.to_vec();
+    newest_first.sort_by_key(|entry| Reverse(entry.sequence()));
+    let mut of_newer = BackupRules::NONE;
     let mut inherited = None;
-    let mut groups: Vec<(Retention, BTreeSet<*const Entry>)> = Vec::new();
-    for entry in newest_first {
-        let retention = if let Some(rules) = recorded_rules(entry) {
+    let rules_of = |entry: &'a Entry| {
+        if let Some(rules) = recorded_rules(entry) {
             of_newer = rules;
-            retention_under(rules)
-        } else {
-            *inherited.get_or_insert_with(|| {
-                let retention = retention_under(of_newer);
-                let is_plausible = expired(&without_rules, &retention, unix_now).is_empty();
-                if is_plausible {
-                    retention
-                } else {
-                    retention_under(possible)
-                }
-            })
-        };
-        match groups.iter_mut().find(|(known, _)| *known == retention) {
-            Some((_, members)) => _ = members.insert(entry),
-            None => groups.push((retention, BTreeSet::from([std::ptr::from_ref(entry)]))),
+            return (entry, rules);
         }
-    }
-    let of_group = |(retention, members): (Retention, BTreeSet<*const Entry>)| {
-        let all = expired(entries, &retention, unix_now).into_iter();
-        all.filter(move |entry| members.contains(&std::ptr::from_ref(*entry)))
+        let rules = inherited.get_or_insert_with(|| {
+            let is_plausible = expired(&without_rules, &retention_under(of_newer), unix_now).is_empty();
+            if is_plausible { of_newer } else { possible }
+        });
+        (entry, *rules)
     };
-    groups.into_iter().flat_map(of_group).collect()
+    newest_first.into_iter().map(rules_of).collect()
 }
 
 fn recorded_rules(entry: &Entry) -> Option<&BackupRules> {

@@ -122,20 +122,22 @@ async fn a_backup_expires_only_under_a_schedule_that_may_have_taken_it() {
             },
             verify_every_seconds: 0,
         };
-        serde_json::from_value(serde_json::json!({ "pool:1": schedule })).unwrap()
+        serde_json::from_value(serde_json::json!({ format!("pool:{keep}"): schedule })).unwrap()
     };
-    // Each backup is given by the `keep` that it records, from the oldest on. The present schedule keeps 2, and another 9.
-    let gone = |recorded: &[Option<u32>]| {
+    // Each backup is given by the `keep` that it records, from the oldest on. They are `pause` seconds apart.
+    // The present schedule keeps 2, and another 9.
+    let gone_after = |pause: u64, recorded: &[Option<u32>]| {
         let entries = Vec::from_iter((1..).zip(recorded).map(|(number, keep)| {
             let mut entry = template.clone();
             let manifest = entry.manifest.as_mut().unwrap();
             manifest.description.snapshot_number = number;
+            manifest.description.created_at = number * pause;
             manifest.origin = Some(Origin {
                 cluster: "c".into(),
                 cluster_id: "1".into(),
                 generation: 0,
                 is_scheduled: true,
-                uptime: 0,
+                uptime: number * pause,
                 rules: keep.map(rules).unwrap_or_default(),
             });
             entry
@@ -144,10 +146,19 @@ async fn a_backup_expires_only_under_a_schedule_that_may_have_taken_it() {
             keep: if *recorded == rules(9) { 9 } else { 2 },
             ..Retention::default()
         };
-        let gone = expired_under_own_rules(&Vec::from_iter(&entries), &rules(9), retention_under, 0);
+        let gone =
+            expired_under_own_rules(&Vec::from_iter(&entries), &rules(9), retention_under, 100 * pause);
         BTreeSet::from_iter(gone.iter().map(|entry| entry.sequence().unwrap()[1]))
     };
-    let [short, long] = [Some(2), Some(9)];
+    let gone = |recorded: &[Option<u32>]| gone_after(60, recorded);
+    let [short, long, detour] = [Some(2), Some(9), Some(1)];
+    let with_detour = [short, detour, detour, detour];
+    assert_eq!(
+        gone_after(5, &with_detour),
+        [2].into(),
+        "the first backup is not two minutes old"
+    );
+    assert_eq!(gone(&with_detour), [1, 2].into());
     assert_eq!(gone(&[long, long, short, short, short]), [3].into());
     assert_eq!(gone(&[None, None, long, short, short]), [].into());
     assert_eq!(gone(&[None, None, short]), [1].into());

@@ -24,6 +24,25 @@ impl BackupRules {
 }
 
 #[doc(hidden)]
+impl BackupRules {
+    /// No schedule.
+    pub const NONE: &'static Self = &Self(BTreeMap::new());
+
+    /// Whether both name the same schedules, which an operator may have edited in between.
+    #[must_use]
+    pub fn has_same_owners(&self, other: &Self) -> bool {
+        self.0.keys().eq(other.0.keys())
+    }
+
+    /// Returns the longest interval among the schedules, in seconds.
+    #[must_use]
+    pub fn longest_interval(&self) -> u64 {
+        let intervals = self.0.values().map(|schedule| schedule.every_seconds);
+        intervals.max().unwrap_or(0)
+    }
+}
+
+#[doc(hidden)]
 impl ClusterMap {
     /// Returns all schedules for `repository` that could cover `volume`, and whether each does now.
     fn rules_for(
