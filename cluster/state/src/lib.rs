@@ -229,6 +229,7 @@ impl ClusterState {
         let result = self.dispatch(command);
         if self.map.version != version {
             self.follow_topology();
+            self.end_finished_moves();
             self.update_automatic_geometries();
         }
         if result.is_ok() {

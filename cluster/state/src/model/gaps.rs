@@ -124,12 +124,10 @@ impl Gap {
             Closing::Waiting => {
                 "Weft copies that data as soon as earlier copies have ended and the drives are up".to_owned()
             }
-            Closing::NoRoom if is_base => format!(
-                "the pool has no room for a copy; add drives (`weft drive add`) or delete data, or run {flatten} to use \
-                 the room that is kept for a rebuild"
-            ),
             Closing::NoRoom => {
-                "the pool has no room for a copy; add drives (`weft drive add`), or delete data".to_owned()
+                "the pool has no room for a copy; add drives (`weft drive add`), delete data, or raise the pool's quota if \
+                 it has one"
+                    .to_owned()
             }
             Closing::Stalled if is_base => format!("the copy has stopped; {flatten} says why"),
             Closing::Stalled => "the copy has stopped; `weft dedup status` says why".to_owned(),

@@ -184,14 +184,34 @@ impl<'a> Assessor<'a> {
                     &of_holder.pools,
                 )?,
             };
-            let mut gaps = of_holder.open_gaps().peekable();
-            gaps.peek()?;
-            let blocked = of_holder.open_gaps().find(|gap| gap.is_blocked());
+            let mut chain = self
+                .state
+                .all_sources(volume)
+                .into_iter()
+                .filter_map(|source| source.volume);
+            let is_changing = of_holder.open_gaps().next().is_some() || chain.any(Volume::is_flattening);
+            // An outage has put the holder's shards closer together, which no copy of this volume would avoid.
+            let is_outage = matches!(cause, Cause::WeakerBase | Cause::WeakerStore)
+                && of_holder.achieved.drives >= protection.promised.drives;
+            if is_outage && !is_changing {
+                return None;
+            }
+            let is_declined =
+                source.role == SourceRole::Base && volume.services.extra.no_flatten == Some(true);
+            let closing = match of_holder.open_gaps().find(|gap| gap.is_blocked()) {
+                Some(_) if is_declined => Closing::Declined,
+                Some(blocked) => blocked.closing,
+                None => Closing::BySource,
+            };
+            let of_gaps = of_holder
+                .open_gaps()
+                .map(|gap| gap.remaining_bytes)
+                .reduce(u64::saturating_add);
             Some(Gap {
                 cause,
                 holder: holder.id,
-                closing: blocked.map_or(Closing::BySource, |gap| gap.closing),
-                remaining_bytes: gaps.map(|gap| gap.remaining_bytes).sum(),
+                closing,
+                remaining_bytes: of_gaps.unwrap_or(source.snapshot.size_bytes.min(volume.size_bytes)),
             })
         });
         protection.gaps.extend(gap);

@@ -13,7 +13,7 @@ use weft_proto::id::{PoolId, VolumeId};
 use super::promise::Promises;
 use super::{Cause, Closing, Gap, Operation, SourceRole, Strength};
 use crate::health::owner_report;
-use crate::map::{Volume, is_default};
+use crate::map::{Pool, Volume, is_default};
 use crate::report::Reports;
 use crate::services::{Obstacle, ServiceCommand};
 use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply};
@@ -34,7 +34,7 @@ pub struct Flattening {
     /// The leader has started the flattening. It runs within the healing budget, and ends if the gap does.
     #[serde(skip_serializing_if = "is_default")]
     pub closes_gap: bool,
-    /// The UUID of the snapshot that the volume was a clone of, until the leader flattened it. A repeated request for the
+    /// The UUID of the snapshot that the volume was a clone of, until it was flattened. A repeated request for the
     /// clone is recognised by it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub former_base: Option<[u8; 16]>,
@@ -57,7 +57,7 @@ impl From<GapCommand> for Command {
     }
 }
 
-/// What all data of a volume will be like, once the work that needs no operator has ended.
+/// What all data of a volume will be like, once the work that has started has ended.
 #[derive(Clone, Default)]
 struct Outlook {
     strength: Strength,
@@ -96,9 +96,8 @@ impl<'a> Forecaster<'a> {
         };
         // The entry ends the recursion if recovered metadata has a cycle of bases.
         self.outlooks.insert(volume.id, outlook.clone());
-        let is_flattened = volume.services.base.is_some_and(|base| base.is_flattening)
-            || self.why_not_flattened(volume).is_none() && self.lasting_fault(volume).is_some();
-        if let Some(base) = self.base_of(volume).filter(|_| !is_flattened) {
+        // A flattening that is only due does not count, since it may never find room.
+        if let Some(base) = self.base_of(volume).filter(|_| !volume.is_flattening()) {
             let inherited = self.outlook(base);
             outlook.strength = outlook.strength.least(inherited.strength);
             outlook.is_encrypted &= inherited.is_encrypted;
@@ -184,6 +183,15 @@ impl Claims {
         self.raw_bytes += volume.next_placement().geometry.raw_bytes(bytes);
         self.data_bytes += bytes;
     }
+}
+
+/// What copies may add to a pool. They leave the room for a rebuild free.
+#[derive(Clone, Copy)]
+struct Room {
+    /// On the drives, which other pools may use too. With parity.
+    raw_bytes: u64,
+    /// Also within the pool's quota. Without parity.
+    data_bytes: u64,
 }
 
 struct Planner<'a> {
@@ -293,14 +301,23 @@ impl<'a> Planner<'a> {
                 continue;
             };
             let (_, report) = owner_report(base, self.reports)?;
-            bytes += if base.services.compression == clone.services.compression
-                && !clone.services.compression.is_off()
-            {
+            let is_as_compressed = base.services.compression == clone.services.compression
+                && !clone.services.compression.is_off();
+            let copied_bytes = if is_as_compressed {
                 report.stored_bytes
             } else {
                 report.logical_bytes.max(report.stored_bytes)
             };
-            bytes += self.state.unshared_bytes(base);
+            let of_volume = copied_bytes + self.state.unshared_bytes(base);
+            // The base may have grown since its snapshot.
+            let snapshot = self.state.map.base(&source.snapshot);
+            let of_snapshot = snapshot
+                .and_then(|(_, snapshot)| snapshot.stored_bytes)
+                .map(|stored| {
+                    let expansion = copied_bytes.div_ceil(report.stored_bytes.max(1));
+                    stored.saturating_mul(expansion.max(1))
+                });
+            bytes += of_volume.min(of_snapshot.unwrap_or(u64::MAX));
         }
         Some(bytes.min(size_bytes))
     }
@@ -374,24 +391,30 @@ impl<'a> Planner<'a> {
             .covers(promises.of(member))
     }
 
-    /// Starts the copies that fit beside those that have started. They leave the room for a rebuild free.
+    /// Starts the copies that fit beside those that have started.
     fn start_copies(&mut self) {
         let mut rooms = BTreeMap::new();
+        // The clones that are flattened now, or as soon as it is their turn. A base is older than its clones.
+        let mut coming = BTreeSet::new();
         for DueCopy { volume, gap, command } in std::mem::take(&mut self.due) {
-            let next = volume.next_placement();
-            let room = rooms.entry(next.pool).or_insert_with(|| self.room_in(next.pool));
-            let Some((geometry, room_bytes)) = *room else {
+            let pool = volume.next_placement().pool;
+            let Some(room) = *rooms.entry(pool).or_insert_with(|| self.room_in(pool)) else {
                 continue;
             };
-            let claims = self.claims.entry(next.pool).or_default();
-            let fits = claims.data_bytes + gap.remaining_bytes <= room_bytes
-                && claims.raw_bytes + next.geometry.raw_bytes(gap.remaining_bytes)
-                    <= geometry.raw_bytes(room_bytes);
             let is_flattening = matches!(command, GapCommand::Flatten(_));
-            if !fits {
+            let mut sources = self.state.all_sources(volume).into_iter();
+            if is_flattening && sources.any(|source| coming.contains(&source.snapshot.volume)) {
+                // The base's copy may close this gap too.
+                continue;
+            }
+            if !self.fits(volume, gap.remaining_bytes, room) {
                 let closing = Closing::NoRoom;
                 self.remedies.add(volume, Gap { closing, ..gap });
-            } else if !is_flattening || claims.flattenings < FLATTENINGS_MAX {
+                continue;
+            }
+            coming.extend(is_flattening.then_some(volume.id));
+            let claims = self.claims_of(volume);
+            if !is_flattening || claims.flattenings < FLATTENINGS_MAX {
                 claims.add(volume, gap.remaining_bytes);
                 claims.flattenings += usize::from(is_flattening);
                 self.remedies.commands.push(command.into());
@@ -399,19 +422,42 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns the data that copies may add to a pool, and the geometry that the figure assumes. `None` while too few of
-    /// the pool's drives are in service to tell.
-    fn room_in(&self, pool: PoolId) -> Option<(Geometry, u64)> {
-        let capacity = self
-            .state
-            .pool_capacity(self.state.map.pools.get(&pool)?, self.reports);
-        let before_rebuild = capacity
-            .rebuildable_bytes
-            .map_or(u64::MAX, |bytes| bytes.saturating_sub(capacity.stored_bytes));
-        Some((
-            capacity.geometry,
-            capacity.free_for_copies_bytes?.min(before_rebuild),
-        ))
+    /// Whether `volume` can store further `bytes`, beside the copies that have started on the drives of its pool.
+    fn fits(&self, volume: &Volume, bytes: u64, room: Room) -> bool {
+        let next = volume.next_placement();
+        let pools = &self.state.map.pools;
+        let neighbours = self.claims.iter().filter(|(id, _)| {
+            let pair = pools.get(id).zip(pools.get(&next.pool));
+            pair.is_some_and(|(other, own)| other.id == own.id || other.shares_drives_with(own))
+        });
+        let claimed_raw: u64 = neighbours.map(|(_, claims)| claims.raw_bytes).sum();
+        let claimed = self.claims.get(&next.pool).map_or(0, |claims| claims.data_bytes);
+        claimed + bytes <= room.data_bytes && claimed_raw + next.geometry.raw_bytes(bytes) <= room.raw_bytes
+    }
+
+    /// Returns `None` while too few of the pool's drives are in service to tell.
+    fn room_in(&self, pool: PoolId) -> Option<Room> {
+        let room_of = |pool: &Pool| {
+            let capacity = self.state.pool_capacity(pool, self.reports);
+            let before_rebuild = capacity
+                .rebuildable_bytes
+                .map_or(u64::MAX, |bytes| bytes.saturating_sub(capacity.stored_bytes));
+            let data_bytes = capacity.free_for_copies_bytes?.min(before_rebuild);
+            Some(Room {
+                data_bytes,
+                raw_bytes: capacity.geometry.raw_bytes(data_bytes),
+            })
+        };
+        let pool = self.state.map.pools.get(&pool)?;
+        let mut room = room_of(pool)?;
+        if pool.quota_bytes > 0 {
+            let without_quota = Pool {
+                quota_bytes: 0,
+                ..pool.clone()
+            };
+            room.raw_bytes = room_of(&without_quota)?.raw_bytes;
+        }
+        Some(room)
     }
 }
 

@@ -5,7 +5,7 @@ use weft_proto::id::VolumeId;
 
 use crate::map::Volume;
 use crate::services::Base;
-use crate::{ClusterMap, ClusterState};
+use crate::{ClusterMap, ClusterState, Feature};
 
 /// Why a volume reads from another volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +45,12 @@ impl Volume {
         let keys = keys.chain(&services.previous_cluster_key).map(|id| Need::Key(id));
         keys.chain(services.filters.iter().map(Need::Filter))
     }
+
+    /// Whether the volume is a clone whose owner is copying the data that it inherits.
+    #[must_use]
+    pub fn is_flattening(&self) -> bool {
+        self.services.base.is_some_and(|base| base.is_flattening)
+    }
 }
 
 #[doc(hidden)]
@@ -68,6 +74,22 @@ impl ClusterMap {
     #[must_use]
     pub fn all_sources<'a>(&'a self, volume: &'a Volume) -> Vec<Source<'a>> {
         follow(volume, |volume| self.sources(volume))
+    }
+
+    /// Whether the move of `volume` has yet to copy data out of a store or a base in another pool. Level 8.
+    pub(crate) fn reads_from_former_pool(&self, volume: &Volume) -> bool {
+        let services = &volume.services;
+        let takes_base_along = services.flattening.follows_move && services.extra.no_flatten != Some(true);
+        let sources = if takes_base_along {
+            self.all_sources(volume)
+        } else {
+            Vec::from_iter(
+                self.sources(volume)
+                    .filter(|source| source.role == SourceRole::Store),
+            )
+        };
+        let mut holders = sources.into_iter().filter_map(|source| source.volume);
+        self.supports(Feature::Protection) && holders.any(|holder| holder.pool != volume.pool)
     }
 }
 

@@ -167,12 +167,13 @@ impl ClusterState {
     }
 
     pub(super) fn confirm_flatten(&mut self, id: VolumeId) -> Result<Reply, Refusal> {
+        let has_protection = self.map.supports(Feature::Protection);
         let services = &mut self.volume_mut(id)?.services;
         let Some(base) = services.base.take() else {
             return Ok(Reply::Unchanged);
         };
         services.flattening = Flattening {
-            former_base: services.flattening.closes_gap.then_some(base.uuid),
+            former_base: has_protection.then_some(base.uuid),
             ..Flattening::default()
         };
         Ok(self.reply_to_change(true))

@@ -16,7 +16,7 @@ use weft_proto::nqn::Nqn;
 use super::{Hold, Services, conflict};
 use crate::map::Volume;
 use crate::model::Operation;
-use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid, names};
+use crate::{ClusterMap, ClusterState, Feature, Refusal, Reply, invalid, names};
 
 /// Most snapshots of one volume.
 pub const SNAPSHOTS_PER_VOLUME_MAX: usize = 1024;
@@ -66,6 +66,9 @@ pub struct Snapshot {
     /// A schedule has taken the snapshot, and no schedule deletes it any more. Level 8.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub was_scheduled: bool,
+    /// An estimate of what the volume stored when the snapshot was taken, with its shared blocks and without parity. Level 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored_bytes: Option<u64>,
 }
 
 impl Snapshot {
@@ -230,6 +233,7 @@ impl ClusterState {
                 group,
                 schedule: new.schedule,
                 was_scheduled: false,
+                stored_bytes: None,
                 allowed_hosts: BTreeSet::new(),
                 uptime: None,
                 holds: BTreeMap::new(),
@@ -335,6 +339,7 @@ impl ClusterState {
                 self.advance((volume, id), SnapshotState::Ready, |_| true, SnapshotState::Ready)
             }
             Some((SnapshotState::Requested, None) | (SnapshotState::Cut, _)) => {
+                self.record_snapshot_size(volume, id);
                 let is_confirmed = |state| state == SnapshotState::Confirmed;
                 self.advance(
                     (volume, id),
@@ -344,6 +349,16 @@ impl ClusterState {
                 )
             }
             _ => Reply::Unchanged,
+        }
+    }
+
+    /// The owner confirms a snapshot after a root that has it, so that root's usage covers the snapshot's data.
+    fn record_snapshot_size(&mut self, volume: VolumeId, id: SnapshotId) {
+        let usage = self.layouts.get(&volume).and_then(|layout| layout.usage);
+        let usage = usage.filter(|_| self.map.supports(Feature::Protection));
+        if let Some(snapshot) = self.snapshot_mut(volume, id) {
+            snapshot.stored_bytes =
+                usage.map(|usage| usage.published.stored_bytes + usage.published.shared_bytes);
         }
     }
 

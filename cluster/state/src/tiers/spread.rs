@@ -106,11 +106,30 @@ impl ClusterState {
         spread
     }
 
+    /// Ends the moves that were waiting only for data in bases and stores. Until then a move can be cancelled.
+    pub(crate) fn end_finished_moves(&mut self) {
+        let moving = self.map.volumes.values().filter(|volume| {
+            let tiers = volume.tiers;
+            tiers.origin.is_some() && !tiers.is_displaced && tiers.next_pool.is_none()
+        });
+        let finished = moving.filter(|volume| !self.map.reads_from_former_pool(volume));
+        let finished = finished.filter(|_| self.map.supports(Feature::Protection));
+        for id in Vec::from_iter(finished.map(|volume| volume.id)) {
+            if let Some(volume) = self.any_volume_mut(id) {
+                volume.tiers.origin = None;
+            }
+        }
+    }
+
     fn set_spread(&mut self, id: VolumeId, spread: BandSpread) {
         let old = self.map.volumes[&id].tiers;
         let mut new = old;
         new.is_displaced = !spread.displaced_mib.is_empty();
-        new.origin = old.origin.filter(|_| new.is_displaced || new.next_pool.is_some());
+        new.origin = old.origin.filter(|_| {
+            new.is_displaced
+                || new.next_pool.is_some()
+                || self.map.reads_from_former_pool(&self.map.volumes[&id])
+        });
         self.layout_mut(id).spread = spread;
         if new != old
             && let Some(volume) = self.any_volume_mut(id)

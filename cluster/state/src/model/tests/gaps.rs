@@ -14,6 +14,92 @@ fn confirm_flatten(cluster: &mut Checked, volume: VolumeId) {
     cluster.accept(ServiceCommand::ConfirmFlatten { volume, epoch }.into());
 }
 
+/// As if the snapshots were of an earlier level, so that only the owners' reports tell their sizes.
+fn forget_snapshot_sizes(cluster: &mut Checked) {
+    for volume in cluster.state.map.volumes.values_mut() {
+        for snapshot in volume.services.snapshots.values_mut() {
+            snapshot.stored_bytes = None;
+        }
+    }
+}
+
+fn large(name: &str, pool: PoolId, m: u8) -> NewVolume {
+    NewVolume {
+        size_bytes: 1 << 40,
+        pool,
+        ..described(name, geometry(2, m))
+    }
+}
+
+/// Returns the leader's commands if `base` has `bytes` of data, and all other volumes have none.
+fn due_with(cluster: &Checked, base: VolumeId, bytes: u64) -> Vec<Command> {
+    let mut reports = cluster.reports_of(0);
+    let report = reports.get_mut(&NodeId(1)).unwrap().volumes.get_mut(&base);
+    report.unwrap().logical_bytes = bytes;
+    cluster.state.due_remedies(&reports)
+}
+
+#[test]
+fn copies_in_pools_on_the_same_drives_share_the_room() {
+    let mut cluster = cluster(Level::MAX);
+    let other = cluster.other_pool("other", geometry(2, 1), DomainLevel::Node, DriveClass::Tlc);
+    let base = cluster.created(Command::CreateVolume(large("base", POOL, 0)));
+    let first = cluster.clone_as(base, large("first", POOL, 1), None);
+    cluster.clone_as(base, large("second", other, 1), None);
+    forget_snapshot_sizes(&mut cluster);
+    assert_eq!(
+        due_with(&cluster, base, 1500 * MIB),
+        [GapCommand::Flatten(first).into()]
+    );
+    assert_eq!(due_with(&cluster, base, 100 * MIB).len(), 2);
+}
+
+#[test]
+fn a_copy_needs_room_for_the_snapshot_and_not_for_what_its_volume_got_later() {
+    let mut cluster = cluster(Level::MAX);
+    let base = cluster.created(Command::CreateVolume(large("base", POOL, 0)));
+    let clone = cluster.clone_as(base, large("clone", POOL, 1), None);
+    assert_eq!(
+        due_with(&cluster, base, 4096 * MIB),
+        [GapCommand::Flatten(clone).into()]
+    );
+    forget_snapshot_sizes(&mut cluster);
+    assert_eq!(due_with(&cluster, base, 4096 * MIB), []);
+}
+
+#[test]
+fn a_clone_does_not_wait_for_a_base_that_has_no_room() {
+    let mut cluster = cluster(Level::MAX);
+    let pool = cluster.other_pool("small", geometry(2, 1), DomainLevel::Node, DriveClass::Tlc);
+    let base = cluster.created(Command::CreateVolume(large("base", POOL, 0)));
+    let middle = cluster.clone_as(base, large("middle", pool, 1), None);
+    let last = cluster.clone_as(middle, large("last", POOL, 1), None);
+    cluster.accept(crate::admission::SpaceCommand::SetQuota { pool, bytes: 8 * MIB }.into());
+    forget_snapshot_sizes(&mut cluster);
+    assert_eq!(
+        due_with(&cluster, base, 100 * MIB),
+        [GapCommand::Flatten(last).into()]
+    );
+}
+
+#[test]
+fn a_move_lasts_while_the_base_still_copies_from_the_former_pool() {
+    let mut cluster = cluster(Level::MAX);
+    let pool = cluster.other_pool("other", geometry(2, 1), DomainLevel::Node, DriveClass::Tlc);
+    let base = cluster.served("base", geometry(2, 1));
+    let middle = cluster.clone_as(base, large("middle", pool, 1), None);
+    let last = cluster.clone_as(middle, large("last", POOL, 1), None);
+    cluster.accept(moved(last, pool));
+    cluster.next_epoch(last);
+    cluster.accept(ServiceCommand::Flatten { volume: middle }.into());
+    cluster.lead();
+    assert_eq!(cluster.gaps(last), [(Cause::BaseInOtherPool, Closing::BySource)]);
+    let origin = |cluster: &Checked| cluster.state.map.volumes[&last].tiers.origin;
+    assert!(origin(&cluster).is_some(), "the move can still be cancelled");
+    confirm_flatten(&mut cluster, middle);
+    assert_eq!((cluster.gaps(last), origin(&cluster)), (vec![], None));
+}
+
 #[test]
 fn a_clone_with_more_parity_than_its_base_is_flattened() {
     let (mut cluster, _, clone) = weak_base(Level::MAX);
@@ -112,12 +198,9 @@ fn only_the_first_strong_clone_of_a_chain_is_flattened() {
 #[test]
 fn flattenings_start_only_as_far_as_they_fit_and_a_few_at_a_time() {
     let mut cluster = cluster(Level::MAX);
-    let large = |name: &str, m| NewVolume {
-        size_bytes: 1 << 40,
-        ..described(name, geometry(2, m))
-    };
-    let base = cluster.created(Command::CreateVolume(large("base", 0)));
-    let clones = ["a", "b", "c", "d", "e"].map(|name| cluster.clone_as(base, large(name, 1), None));
+    let base = cluster.created(Command::CreateVolume(large("base", POOL, 0)));
+    let clones = ["a", "b", "c", "d", "e"].map(|name| cluster.clone_as(base, large(name, POOL, 1), None));
+    forget_snapshot_sizes(&mut cluster);
     let mut due = |bytes| {
         let mut reports = cluster.reports_of(0);
         reports

@@ -365,6 +365,7 @@ impl ClusterState {
         let snapshot = Snapshot {
             may_lack_blocks: false,
             was_scheduled: false,
+            stored_bytes: None,
             name: format!("pass-{}", services.last_snapshot),
             uuid,
             created_at: result.started_at.saturating_add(result.seconds),

@@ -21,7 +21,7 @@ const PERIOD_SECONDS: u64 = 6 * 3600;
 const RETRY_SECONDS: u64 = 300;
 const HASTENED_SECONDS: u64 = 5;
 
-/// Passes that come early take at most the time divided by this.
+/// Passes that come early take at most the time divided by this, or half of the time if the pool needs their space.
 const DUTY_DIVISOR: u64 = 10;
 
 impl Store {
@@ -29,15 +29,16 @@ impl Store {
         let Some(last) = self.last else {
             return !self.is_running();
         };
-        let needs_space = pool.tight || !pool.pressure.is_none();
-        let pause = if self.is_due || self.may_have_garbage && needs_space {
+        let frees_needed_space = self.may_have_garbage && (pool.tight || !pool.pressure.is_none());
+        let pause = if self.is_due || frees_needed_space {
             HASTENED_SECONDS
         } else if last.absent_volumes > 0 || last.lacked_room {
             RETRY_SECONDS
         } else {
             PERIOD_SECONDS
         };
-        let pause = pause.max(last.seconds.saturating_mul(DUTY_DIVISOR).min(PERIOD_SECONDS));
+        let divisor = if frees_needed_space { 1 } else { DUTY_DIVISOR };
+        let pause = pause.max(last.seconds.saturating_mul(divisor).min(PERIOD_SECONDS));
         // Also after the clock was set back.
         !self.is_running() && unix_now.abs_diff(last.started_at.saturating_add(last.seconds)) >= pause
     }
