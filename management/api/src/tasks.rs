@@ -176,13 +176,17 @@ impl Work {
         let mut all: Vec<_> = nodes.map(|node| (Self::DrainNode, node.name.clone())).collect();
         let drives = weft_client::view::drives(&map).filter(|drive| drive.draining.is_some());
         all.extend(drives.map(|drive| (Self::DrainDrive, drive.name.clone())));
+        let reencoding = client.reencoding_volumes(&map).await?;
         for volume in map.existing_volumes() {
             let kinds = [
                 (
                     Self::Flatten,
                     volume.services.base.is_some_and(|base| base.is_flattening),
                 ),
-                (Self::Reencode, volume.next_geometry.is_some()),
+                (
+                    Self::Reencode,
+                    volume.next_geometry.is_some() || reencoding.contains(&volume.id),
+                ),
                 (
                     Self::PoolMove,
                     volume.tiers.is_displaced || volume.tiers.next_pool.is_some(),

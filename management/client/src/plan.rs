@@ -20,6 +20,8 @@ pub(crate) struct Plan<'a> {
     object: String,
     steps: Vec<Step>,
     has_consent: bool,
+    /// Whether the dry run decides about lowerings, because the leader would judge one command without the others.
+    pub(crate) is_judged_by_client: bool,
 }
 
 /// Added to an error that comes after a change.
@@ -77,6 +79,7 @@ impl<'a> Plan<'a> {
             object,
             steps: Vec::new(),
             has_consent: false,
+            is_judged_by_client: false,
         }
     }
 
@@ -110,7 +113,7 @@ impl<'a> Plan<'a> {
             self.check_rights(role)?;
             self.dry_run(role)?;
         }
-        let has_consent = self.has_consent;
+        let has_consent = self.has_consent || self.is_judged_by_client && self.steps.len() > 1;
         let command_of = |step: &Step| step.command(map, has_consent);
         for entry in self.steps.chunk_by_mut(|step, _| is_predictable(step)) {
             let command = match &*entry {

@@ -1,8 +1,13 @@
 //! Changing the erasure code of a volume that is in use, and the progress of that or of a move to another pool.
 
+use std::collections::BTreeSet;
+
 use serde::Serialize;
 use weft_proto::band::Geometry;
+use weft_proto::id::VolumeId;
+use weft_state::ClusterMap;
 use weft_state::map::Volume;
+use weft_state::model::Cause;
 
 use crate::text::as_display;
 use crate::volume::volume_named;
@@ -65,12 +70,23 @@ impl Client {
         })
     }
 
+    /// Returns the volumes that have data in a former erasure code.
+    #[doc(hidden)]
+    pub async fn reencoding_volumes(&self, map: &ClusterMap) -> Result<BTreeSet<VolumeId>> {
+        let verdicts = self.assessment(map).await?.protection.into_iter();
+        let reencoding =
+            verdicts.filter(|(_, verdict)| verdict.gaps.iter().any(|gap| gap.cause == Cause::FormerCode));
+        Ok(reencoding.map(|(id, _)| id).collect())
+    }
+
     /// Returns how far the re-encoding of a volume is, or its move to another pool. The work is done when all data of the
     /// volume, in whichever pool, base or store, is as the volume's settings promise.
     pub async fn reencode_progress(&self, name: &str) -> Result<ReencodeProgress> {
         let map = self.map().await?;
-        let volume = volume_named(&map, name)?;
         let health = self.assessment(&map).await?;
+        // A verdict that the work is done must not meet an older map.
+        let map = self.map().await?;
+        let volume = volume_named(&map, name)?;
         let protection = self.protection(&map, &health, volume).await?;
         let gaps = Vec::from_iter(protection.open_gaps());
         let of_gap = gaps.iter().find(|gap| gap.is_blocked()).map(|gap| {

@@ -81,9 +81,19 @@ impl Client {
         change.validate()?;
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
-        let mut warnings = self.execute(change.plan(&map, volume)?).await?;
         let labels = labels::changed(&volume.services.labels, &change.labels);
-        warnings.extend(ended_backups(&map, volume, &labels));
+        let destination = change.destination(&map, volume)?;
+        // The schedules that a move ends depend on the labels that the volume has afterwards.
+        let relabelled = (destination.is_some() && labels != volume.services.labels).then(|| {
+            let mut relabelled = map.clone();
+            let entry = relabelled.volumes.entry(volume.id);
+            entry.and_modify(|volume| volume.services.labels.clone_from(&labels));
+            relabelled
+        });
+        let mut plan = change.plan(relabelled.as_ref().unwrap_or(&map), volume)?;
+        plan.is_judged_by_client = relabelled.is_some();
+        let mut warnings = self.execute(plan).await?;
+        warnings.extend(ended_backups(&map, volume, &labels, destination));
         let unpinned_from = volume.pinned.filter(|_| change.unpin);
         Ok(ChangedVolume {
             id: volume.id,
@@ -92,9 +102,7 @@ impl Client {
             qos: change.qos.applied_to(volume.services.qos),
             previous_ec: volume.geometry,
             previous_pool: view::pool_name(&map, volume.next_placement().pool),
-            destination: change
-                .destination(&map, volume)?
-                .map(|to| (view::pool_name(&map, to.pool), to.geometry)),
+            destination: destination.map(|to| (view::pool_name(&map, to.pool), to.geometry)),
             labels,
             warnings,
             unpinned_from: unpinned_from.map(|node| view::node_name(&map, node)),
@@ -116,11 +124,19 @@ impl Client {
     }
 }
 
-/// Names the repositories to which no schedule backs `volume` up once it has `labels`.
-fn ended_backups(map: &ClusterMap, volume: &Volume, labels: &Labels) -> Vec<String> {
+/// Names the repositories to which no schedule backs `volume` up once it has `labels`, in its pool or at its `destination`.
+fn ended_backups(
+    map: &ClusterMap,
+    volume: &Volume,
+    labels: &Labels,
+    destination: Option<Placement>,
+) -> Vec<String> {
     let mut relabelled = volume.clone();
     relabelled.services.labels.clone_from(labels);
-    let after = map.backup_schedules(&relabelled);
+    let mut after = map.backup_schedules(&relabelled);
+    let mut moved = relabelled.clone();
+    moved.pool = destination.map_or(volume.pool, |to| to.pool);
+    after.extend(map.backup_schedules(&moved));
     let before = map.backup_schedules(volume).into_keys();
     before
         .filter(|repository| !after.contains_key(repository))

@@ -66,6 +66,7 @@ pub(super) fn admit(state: &ClusterState, access: &Access, proposed: Proposed) -
 fn name_of(proposed: &Proposed) -> String {
     let describe = |command: &Command| match command {
         Command::Service(command) => format!("{command:?}"),
+        Command::Consented(command) => format!("{command:?}"),
         command => format!("{command:?}"),
     };
     let text = match proposed {

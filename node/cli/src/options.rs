@@ -56,7 +56,7 @@ impl NewVolumeArgs {
 pub(crate) struct FlattenArgs {
     /// Let the clone keep reading from its base, even if the base has less parity, is not encrypted, or stays in the pool
     /// that the clone leaves. Otherwise, and with --no-flatten=false, Weft flattens such a clone in the background.
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
     no_flatten: Option<bool>,
 }
 

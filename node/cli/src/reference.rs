@@ -188,7 +188,7 @@ fn argument_row(arg: &Arg) -> String {
         let values: Vec<String> = arg
             .get_possible_values()
             .iter()
-            .filter(|value| !value.is_hide_set())
+            .filter(|value| !value.is_hide_set() && !arg.is_hide_possible_values_set())
             .map(|value| match value.get_help() {
                 Some(help) => format!("<br>`{}`: {help}", value.get_name()),
                 None => format!("`{}`", value.get_name()),

@@ -24,7 +24,7 @@ use super::snapshot::CloneArgs;
 use super::transfer::{ExportArgs, ImportArgs};
 use super::values::{one_of, parse_budget, parse_rate_limit, parse_size, parse_volume_geometry};
 use super::wait::{Progress, Wait, WaitArgs};
-use super::{Result, Session};
+use super::{Exit, Failure, Result, Session};
 
 /// The values of `--compression`.
 pub(super) const CODECS: [(&str, Compression); 3] = [
@@ -360,8 +360,20 @@ impl Session {
                 let progress = wait.poll(async || client.reencode_progress(name).await).await?;
                 if progress.done {
                     drop(wait);
+                    let pool = client.volume_after(&changed).await?.info.pool;
+                    if change.pool.as_ref().is_some_and(|wanted| *wanted != pool)
+                        || change.geometry.is_some_and(|wanted| wanted != progress.ec)
+                    {
+                        return Err(Failure::Error(
+                            Exit::Refused,
+                            format!(
+                                "another command has replaced {work}; the volume is in pool {pool}, encoded as {}",
+                                progress.ec
+                            ),
+                        ));
+                    }
                     let place = if is_move {
-                        format!("in pool {}, ", client.volume_after(&changed).await?.info.pool)
+                        format!("in pool {pool}, ")
                     } else {
                         String::new()
                     };
