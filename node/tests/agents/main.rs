@@ -44,6 +44,7 @@ mod many_threads;
 mod members;
 mod operations;
 mod ordinary_input;
+mod protection;
 mod proxy;
 mod qos;
 mod recovery;
