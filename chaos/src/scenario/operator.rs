@@ -1,12 +1,13 @@
 //! Several operators run random commands at once, while their commands get signals and agents are killed.
 //!
 //! Exit code 0 must mean the right bytes, a refusal must change nothing, and in the end all space must be back.
-//! The pools have a fast tier, de-duplication and a trash.
+//! The pools have a fast tier, de-duplication and a trash. After the last round, [`trials`] tests the verdicts on volumes.
 
 mod commands;
 mod footprint;
 mod image;
 mod shell;
+mod trials;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -105,6 +106,8 @@ pub(super) fn run(
             footprint::ROUNDS_MIN
         ));
     }
+    trials::run(cluster, &shell)?;
+    delete_all(cluster, &shell, directory)?;
     cluster.baseline().map(drop)
 }
 
