@@ -38,7 +38,7 @@ pub enum Cause {
     BaseInOtherPool,
     /// The store of the volume's shared blocks survives fewer failures than the volume should.
     WeakerStore,
-    /// The volume's shared blocks lie in the store of its former pool.
+    /// The volume's shared blocks lie in the store of its former pool, or in a store's former pool.
     StoreInOtherPool,
     /// A cause of a later release.
     #[serde(other)]
@@ -99,7 +99,9 @@ impl Gap {
                 format!("some data is read from the base {name}, outside the volume's pool")
             }
             Cause::WeakerStore => format!("shared blocks are in the store {name}, {weaker}"),
-            Cause::StoreInOtherPool => format!("shared blocks are still in the store {name}"),
+            Cause::StoreInOtherPool => {
+                format!("shared blocks in the store {name} are still in a former pool")
+            }
             Cause::Other => "some data is not yet as the settings promise".to_owned(),
         }
     }

@@ -175,7 +175,8 @@ impl<'a> Assessor<'a> {
             // The holder will be as the volume needs it, once its own gaps are closed.
             let cause = match source.role {
                 SourceRole::Store if !of_holder.achieved.covers(protection.promised) => Cause::WeakerStore,
-                SourceRole::Store => return None,
+                SourceRole::Store if self.state.map.are_pools_of(volume, &of_holder.pools) => return None,
+                SourceRole::Store => Cause::StoreInOtherPool,
                 SourceRole::Base => self.state.map.fault_of_base(
                     volume,
                     protection.promised,

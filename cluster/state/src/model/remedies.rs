@@ -130,6 +130,15 @@ impl<'a> Forecaster<'a> {
 }
 
 impl ClusterMap {
+    /// Whether each of `pools` is the pool of `volume`, or that pool's fast pool.
+    pub(super) fn are_pools_of(&self, volume: &Volume, pools: &BTreeSet<PoolId>) -> bool {
+        let own = volume.next_placement().pool;
+        let fast = self.pools.get(&own).and_then(|pool| pool.fast_pool);
+        pools
+            .iter()
+            .all(|pool| *pool == own || fast.is_some_and(|fast| fast.pool == *pool))
+    }
+
     /// Returns what is wrong with a base of `clone` whose data has this strength, encryption and these pools.
     pub(super) fn fault_of_base(
         &self,
@@ -139,15 +148,12 @@ impl ClusterMap {
         is_encrypted: bool,
         pools: &BTreeSet<PoolId>,
     ) -> Option<Cause> {
-        let own = clone.next_placement().pool;
-        let fast = self.pools.get(&own).and_then(|pool| pool.fast_pool);
-        let is_own = |pool: &PoolId| *pool == own || fast.is_some_and(|fast| fast.pool == *pool);
         if !strength.covers(promised) {
             Some(Cause::WeakerBase)
         } else if clone.services.key.is_some() && !is_encrypted {
             Some(Cause::PlainBase)
         } else {
-            (clone.services.flattening.follows_move && !pools.iter().all(is_own))
+            (clone.services.flattening.follows_move && !self.are_pools_of(clone, pools))
                 .then_some(Cause::BaseInOtherPool)
         }
     }

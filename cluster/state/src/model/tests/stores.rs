@@ -157,6 +157,36 @@ fn a_move_is_unfinished_while_shared_blocks_lie_in_the_former_pool() {
 }
 
 #[test]
+fn a_member_has_a_gap_while_its_store_has_bands_in_a_former_fast_pool() {
+    let (mut cluster, volume, store) = sharing(Level::MAX, geometry(2, 1));
+    cluster.add_drives_of(DriveClass::Scm, 256);
+    let fast = cluster.other_pool("fast", geometry(1, 1), DomainLevel::Node, DriveClass::Scm);
+    let fast_pool = crate::tiers::FastPool {
+        pool: fast,
+        may_be_weaker: false,
+    };
+    for fast_pool in [Some(fast_pool), None] {
+        cluster.accept(
+            TierCommand::SetFastPool {
+                pool: POOL,
+                fast_pool,
+            }
+            .into(),
+        );
+        cluster.next_epoch(store);
+        if fast_pool.is_some() {
+            cluster.band_in(store, Tier::Fast);
+        }
+    }
+    assert_eq!(
+        cluster.gaps(volume),
+        [(Cause::StoreInOtherPool, Closing::BySource)]
+    );
+    cluster.publish(store, 0);
+    assert_eq!(cluster.gaps(volume), []);
+}
+
+#[test]
 fn dropped_references_start_a_pass_once_the_pool_needs_space() {
     let (mut cluster, volume, _) = sharing(Level::MAX, geometry(2, 1));
     let is_due_under_pressure = |cluster: &Checked| {
