@@ -47,8 +47,8 @@ pub fn expired<'a>(entries: &[&'a Entry], retention: &Retention, unix_now: u64) 
 /// Like [`expired`], for the scheduled backups of one volume. Each backup expires only under the retention that
 /// `retention_under` returns for the rules that the backup records.
 ///
-/// The backups of other rules may be more frequent, and must not use up the count `keep`. So a backup stays until its own rules
-/// have made that many newer backups, or would have made them.
+/// The backups of other rules may expire sooner, and so must not use up a count, or take the place of a day or a month. A backup
+/// stays until newer backups of its own rules have replaced it, or until it is older than all that those rules keep.
 #[doc(hidden)]
 #[must_use]
 pub fn expired_under_own_rules<'a>(
@@ -74,9 +74,8 @@ pub fn expired_under_own_rules<'a>(
             &retention,
             unix_now,
         );
-        let span_seconds = rules.longest_interval().saturating_mul(retention.keep.into());
         let by_age = Retention {
-            keep_within_seconds: retention.keep_within_seconds.max(span_seconds),
+            keep_within_seconds: span_seconds(&retention, rules.longest_interval()),
             ..retention
         };
         let outdated = expired(entries, &by_age, unix_now);
@@ -85,6 +84,19 @@ pub fn expired_under_own_rules<'a>(
         gone.extend(members.filter(|entry| has(&outnumbered, entry) || has(&outdated, entry)));
     }
     gone
+}
+
+/// Returns the greatest age of a backup that `retention` keeps, if a backup is made every `interval_seconds`.
+fn span_seconds(retention: &Retention, interval_seconds: u64) -> u64 {
+    const DAY_SECONDS: u64 = 86_400;
+    let counts = [
+        (retention.keep, 0),
+        (retention.keep_daily, DAY_SECONDS),
+        (retention.keep_weekly, 7 * DAY_SECONDS),
+        (retention.keep_monthly, 31 * DAY_SECONDS),
+    ];
+    let spans = counts.map(|(count, period)| period.max(interval_seconds).saturating_mul(count.into()));
+    spans.into_iter().fold(retention.keep_within_seconds, u64::max)
 }
 
 /// Returns each backup with its rules. A backup of a release that recorded none has the rules of the next newer backup. If

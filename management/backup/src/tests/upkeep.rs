@@ -144,6 +144,7 @@ async fn a_backup_expires_only_under_a_schedule_that_may_have_taken_it() {
         }));
         let retention_under = |recorded: &BackupRules| Retention {
             keep: if *recorded == rules(9) { 9 } else { 2 },
+            keep_daily: u32::from(*recorded == rules(3)),
             ..Retention::default()
         };
         let gone =
@@ -159,6 +160,12 @@ async fn a_backup_expires_only_under_a_schedule_that_may_have_taken_it() {
         "the first backup is not two minutes old"
     );
     assert_eq!(gone(&with_detour), [1, 2].into());
+    let daily = Some(3);
+    assert_eq!(
+        gone(&[daily, short, short, short]),
+        [2].into(),
+        "no other rule's backup stands for the day"
+    );
     assert_eq!(gone(&[long, long, short, short, short]), [3].into());
     assert_eq!(gone(&[None, None, long, short, short]), [].into());
     assert_eq!(gone(&[None, None, short]), [1].into());
