@@ -7,9 +7,10 @@ use weft_proto::id::VolumeId;
 use super::check::{Code, Findings, Severity};
 use super::dedup::STORE_DAMAGE_ACTION;
 use super::{Tolerance, VolumeStatus};
-use crate::map::Volume;
-use crate::model::{Closing, Gap, Operation, Protection, Source, SourceRole};
+use crate::map::{Node, Volume};
+use crate::model::{Closing, Gap, Need, Operation, Protection, Source, SourceRole};
 use crate::redundancy::VolumeHealth;
+use crate::report::Reports;
 use crate::{ClusterMap, ClusterState};
 
 /// Makes each volume as weak as the weakest of its sources, and names the volumes whose sources are unreadable or damaged.
@@ -134,6 +135,35 @@ fn check_damage(state: &ClusterState, volume: &Volume, found: &mut Findings) {
         }
         None => {}
     }
+}
+
+/// Lowers the servers that may fail with `volume` served, if only some nodes have its key and its filters.
+pub(super) fn within_needs(
+    map: &ClusterMap,
+    volume: &Volume,
+    reports: &Reports,
+    mut tolerance: Tolerance,
+) -> Tolerance {
+    if volume.needs().next().is_none() {
+        return tolerance;
+    }
+    let could_serve = |node: &&Node| {
+        volume.needs().all(|need| match need {
+            Need::Key(id) => reports
+                .get(&node.id)
+                .is_none_or(|report| !report.missing_keys.contains(id)),
+            Need::Filter(filter) => node.has_filter(filter),
+        })
+    };
+    let nodes = map.nodes.values().filter(|node| !node.witness);
+    if !nodes.clone().all(|node| could_serve(&node)) {
+        let able = nodes
+            .filter(|node| reports.contains_key(&node.id))
+            .filter(could_serve);
+        let spare = u8::try_from(able.count().saturating_sub(1)).unwrap_or(u8::MAX);
+        tolerance.served.servers = tolerance.served.servers.min(spare);
+    }
+    tolerance
 }
 
 /// Counts the copies out of bases and stores among the data that is left to move. Owners report only their own bands.

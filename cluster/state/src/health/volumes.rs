@@ -112,6 +112,8 @@ pub(super) fn assess_all(
                 .least(redundancy.fenceable.unwrap_or(tolerance.served)),
             ..tolerance
         });
+        let tolerance =
+            tolerance.map(|tolerance| super::protection::within_needs(map, volume, reports, tolerance));
         let assessed = Assessed {
             map,
             volume,

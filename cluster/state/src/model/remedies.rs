@@ -315,14 +315,11 @@ impl<'a> Planner<'a> {
                 report.logical_bytes.max(report.stored_bytes)
             };
             let of_volume = copied_bytes + self.state.unshared_bytes(base);
-            // The base may have grown since its snapshot.
+            // The base may have grown since its snapshot, whose size is known only as it is stored.
             let snapshot = self.state.map.base(&source.snapshot);
-            let of_snapshot = snapshot
-                .and_then(|(_, snapshot)| snapshot.stored_bytes)
-                .map(|stored| {
-                    let expansion = copied_bytes.div_ceil(report.stored_bytes.max(1));
-                    stored.saturating_mul(expansion.max(1))
-                });
+            let of_snapshot = snapshot.and_then(|(_, snapshot)| snapshot.stored_bytes);
+            let may_expand = base.services.was_compressed || !base.services.compression.is_off();
+            let of_snapshot = of_snapshot.filter(|_| is_as_compressed || !may_expand);
             bytes += of_volume.min(of_snapshot.unwrap_or(u64::MAX));
         }
         Some(bytes.min(size_bytes))

@@ -80,16 +80,20 @@ impl ClusterMap {
     pub(crate) fn reads_from_former_pool(&self, volume: &Volume) -> bool {
         let services = &volume.services;
         let takes_base_along = services.flattening.follows_move && services.extra.no_flatten != Some(true);
-        let sources = if takes_base_along {
-            self.all_sources(volume)
-        } else {
-            Vec::from_iter(
-                self.sources(volume)
-                    .filter(|source| source.role == SourceRole::Store),
-            )
+        let mut holders = self
+            .sources(volume)
+            .filter_map(|source| Some((source.role, source.volume?)));
+        let is_leaving_store =
+            holders.any(|(role, store)| role == SourceRole::Store && store.pool != volume.pool);
+        let inherits_from_elsewhere = || {
+            let holders = self
+                .all_sources(volume)
+                .into_iter()
+                .filter_map(|source| source.volume);
+            !self.are_pools_of(volume, &holders.map(|holder| holder.pool).collect())
         };
-        let mut holders = sources.into_iter().filter_map(|source| source.volume);
-        self.supports(Feature::Protection) && holders.any(|holder| holder.pool != volume.pool)
+        self.supports(Feature::Protection)
+            && (is_leaving_store || takes_base_along && inherits_from_elsewhere())
     }
 }
 

@@ -63,8 +63,19 @@ fn a_copy_needs_room_for_the_snapshot_and_not_for_what_its_volume_got_later() {
         due_with(&cluster, base, 4096 * MIB),
         [GapCommand::Flatten(clone).into()]
     );
-    forget_snapshot_sizes(&mut cluster);
-    assert_eq!(due_with(&cluster, base, 4096 * MIB), []);
+    let compression = weft_proto::compression::Compression::Zstd;
+    cluster.accept(
+        ServiceCommand::SetCompression {
+            volume: base,
+            compression,
+        }
+        .into(),
+    );
+    assert_eq!(
+        due_with(&cluster, base, 4096 * MIB),
+        [],
+        "the copy may be far larger than the snapshot"
+    );
 }
 
 #[test]
@@ -135,6 +146,58 @@ fn an_encrypted_clone_of_a_plain_base_is_flattened() {
     assert_eq!(cluster.gaps(clone), [(Cause::PlainBase, Closing::Copying)]);
     confirm_flatten(&mut cluster, clone);
     assert!(cluster.verdict(clone).is_encrypted);
+}
+
+#[test]
+fn no_server_may_fail_if_only_one_has_the_key() {
+    let mut cluster = cluster(Level::MAX);
+    let key = WrappedKey {
+        cluster_key: "0123456789abcdef".into(),
+        wrapped: "x".into(),
+    };
+    let new = Box::new(new_volume("v"));
+    let volume = cluster.created(ServiceCommand::CreateEncrypted { new, key });
+    let map = &cluster.state.map;
+    let served_with = |holders: u32| {
+        let mut reports = Reports::new();
+        for node in map.nodes.values() {
+            let mut report = AgentReport::new(node.incarnation.unwrap());
+            report
+                .missing_keys
+                .extend((node.id.0 > holders).then(|| "0123456789abcdef".to_owned()));
+            reports.insert(node.id, report);
+        }
+        let raft = RaftView {
+            voters: map.nodes.keys().copied().collect(),
+            ..RaftView::default()
+        };
+        let health = health::assess(&cluster.state, &reports, &raft, 0);
+        health.volumes[&volume].may_fail.unwrap().served.servers
+    };
+    assert_eq!([5, 2, 1].map(served_with), [1, 1, 0]);
+}
+
+#[test]
+fn a_move_to_a_pool_whose_fast_pool_has_the_base_ends() {
+    let mut cluster = cluster(Level::MAX);
+    cluster.add_drives_of(DriveClass::Scm, 256);
+    let pool = cluster.other_pool("fast", geometry(2, 1), DomainLevel::Node, DriveClass::Scm);
+    let fast_pool = Some(crate::tiers::FastPool {
+        pool,
+        may_be_weaker: false,
+    });
+    cluster.accept(
+        TierCommand::SetFastPool {
+            pool: POOL,
+            fast_pool,
+        }
+        .into(),
+    );
+    let base = cluster.created(Command::CreateVolume(large("base", pool, 1)));
+    let clone = cluster.clone_as(base, large("clone", pool, 1), None);
+    cluster.accept(moved(clone, POOL));
+    cluster.next_epoch(clone);
+    assert_eq!(cluster.state.map.volumes[&clone].tiers.origin, None);
 }
 
 #[test]
