@@ -22,6 +22,10 @@ pub struct FlattenProgress {
     pub remaining_bytes: u64,
     /// Why it makes no progress.
     pub blocked: Option<String>,
+    /// Whether the volume is a clone that is not being flattened.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub is_stopped: bool,
 }
 
 impl Client {
@@ -170,6 +174,7 @@ impl Client {
             blocked,
             volume: name.to_owned(),
             done: volume.services.base.is_none(),
+            is_stopped: volume.services.base.is_some() && !volume.is_flattening(),
             remaining_bytes,
         })
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use tokio::time::Instant;
 use weft_client::{RebuildStatus, format_bytes, format_duration};
+use weft_state::health::{Code, Severity};
 
 use super::values::parse_duration;
 use super::wait::{Progress, Wait};
@@ -33,11 +34,21 @@ impl Session {
             RebuildCommand::Status => self.client.rebuild_status().await?,
             RebuildCommand::Watch { timeout } => self.watch(timeout).await?,
         };
+        // A copy that cannot start is no work in progress, and must not keep a watch from ending.
+        let mut checks = self.client.health().await.checks.into_iter();
+        let gaps = checks
+            .find(|check| check.code == Code::ProtectionGap.label() && check.severity != Severity::Note);
         self.output.one(&status, |status| {
             let lines = recovery_lines(status);
-            match lines.is_empty() {
-                true => "nothing is left to rebuild or move\n".to_owned(),
-                false => lines.join("\n") + "\n",
+            if !lines.is_empty() {
+                lines.join("\n") + "\n"
+            } else if let Some(gaps) = &gaps {
+                format!(
+                    "nothing is being rebuilt or moved, but there are {}\nto do: {}\n",
+                    gaps.message, gaps.action
+                )
+            } else {
+                "nothing is left to rebuild or move\n".to_owned()
             }
         });
         Ok(())

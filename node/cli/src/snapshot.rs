@@ -293,6 +293,10 @@ impl Session {
                 args.timeout,
             )?;
             while !progress.done {
+                if progress.is_stopped {
+                    let message = format!("another command has cancelled the flattening of volume {name}");
+                    return Err(Failure::Error(Exit::Refused, message));
+                }
                 wait.show(Progress::bytes(progress.remaining_bytes).blocked(progress.blocked));
                 progress = wait
                     .poll(async || self.client.flatten_progress(name).await)

@@ -361,7 +361,10 @@ impl Session {
                 if progress.done {
                     drop(wait);
                     let pool = client.volume_after(&changed).await?.info.pool;
-                    if change.pool.as_ref().is_some_and(|wanted| *wanted != pool)
+                    let destination = changed.destination.as_ref().map(|(pool, _)| pool);
+                    if destination
+                        .or(change.pool.as_ref())
+                        .is_some_and(|wanted| *wanted != pool)
                         || change.geometry.is_some_and(|wanted| wanted != progress.ec)
                     {
                         return Err(Failure::Error(
