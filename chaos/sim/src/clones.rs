@@ -10,6 +10,7 @@ use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 use weft_state::Command;
 use weft_state::services::ServiceCommand;
 
+use super::cluster::Cluster;
 use super::command::{HostCommand, Operation};
 use super::resources::wrapped_key;
 use super::snapshots::{Operator, Taken};
@@ -42,13 +43,17 @@ impl Model {
         true
     }
 
+    /// Returns the model of the new volume `volume`.
+    pub(super) fn empty(volume: VolumeId, cluster: &Cluster) -> Self {
+        let zeroes = Bytes::from(vec![0; BLOCK_BYTES]);
+        let blocks = vec![Some(zeroes); cluster.plan.total_blocks() as usize];
+        Self { volume, blocks }
+    }
+
     /// Writes every block of the new volume `volume`.
     pub(super) async fn filled(volume: VolumeId, operator: &mut Operator) -> Self {
         let total = operator.host.cluster.plan.total_blocks();
-        let mut model = Self {
-            volume,
-            blocks: vec![Some(Bytes::new()); total as usize],
-        };
+        let mut model = Self::empty(volume, &operator.host.cluster);
         let mut start = 0;
         while start < total {
             // Only the large writes bypass a fast pool.

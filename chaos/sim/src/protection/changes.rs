@@ -1,6 +1,7 @@
 //! The operator's random changes. Many are refused, which is part of the test.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use weft_proto::band::Geometry;
 use weft_proto::id::{PoolId, VolumeId};
@@ -34,7 +35,32 @@ impl Tester {
             self.cluster
                 .must(Command::Heal(HealCommand::SetPolicy { setting, value }));
         }
-        self.fill(volume_id(0)).await
+        self.fill(volume_id(0)).await?;
+        if self.operator.rng.chance(1, 4) {
+            self.outgrow_a_store().await?;
+        }
+        Ok(())
+    }
+
+    /// Lets volumes without parity fill a store, and then runs a pass beside a small volume with parity. That pass ends before
+    /// the store is re-encoded, which random changes rarely bring about.
+    async fn outgrow_a_store(&mut self) -> Result<(), String> {
+        for _ in 0..3 {
+            if let Some(volume) = self.create_in(OTHER_POOL, Geometry { k: 2, m: 0 }).await {
+                self.fill(volume).await?;
+            }
+        }
+        self.run_pass(OTHER_POOL).await;
+        self.operator.host.process.sleep(Duration::from_secs(15)).await;
+        if let Some(volume) = self.create_in(OTHER_POOL, Geometry { k: 2, m: 1 }).await {
+            self.await_rest().await?;
+            let mut model = Model::empty(volume, &self.cluster);
+            model.change(&mut self.operator).await;
+            self.volumes.push(model);
+        }
+        self.run_pass(OTHER_POOL).await;
+        self.operator.host.process.sleep(Duration::from_secs(3)).await;
+        Ok(())
     }
 
     /// Makes one change. Returns the index of the volume that the change is about.
@@ -147,16 +173,23 @@ impl Tester {
         Ok(())
     }
 
-    async fn create(&mut self) -> Result<Option<usize>, String> {
+    async fn create_in(&mut self, pool: PoolId, geometry: Geometry) -> Option<VolumeId> {
         self.created += 1;
         let mut new = self.cluster.describe_volume(self.created);
-        new.pool = self.any_pool();
-        new.geometry = Some(self.any_geometry());
+        new.pool = pool;
+        new.geometry = Some(geometry);
         let uuid = new.uuid;
-        if !self.operator.propose(Command::CreateVolume(new)).await {
+        let is_created = self.operator.propose(Command::CreateVolume(new)).await;
+        is_created.then(|| self.volume_with_uuid(uuid))
+    }
+
+    async fn create(&mut self) -> Result<Option<usize>, String> {
+        let pool = self.any_pool();
+        let geometry = self.any_geometry();
+        let Some(volume) = self.create_in(pool, geometry).await else {
             return Ok(None);
-        }
-        self.fill(self.volume_with_uuid(uuid)).await?;
+        };
+        self.fill(volume).await?;
         Ok(Some(self.volumes.len() - 1))
     }
 
@@ -204,8 +237,20 @@ impl Tester {
     /// Starts a pass, or turns de-duplication off.
     async fn deduplicate(&mut self) {
         let pool = self.any_pool();
-        let is_on = !self.operator.rng.chance(1, 6);
-        self.operator.propose(DedupCommand::SetPool { pool, is_on }).await;
+        if self.operator.rng.chance(1, 6) {
+            self.operator
+                .propose(DedupCommand::SetPool { pool, is_on: false })
+                .await;
+        } else {
+            self.run_pass(pool).await;
+        }
+        self.operator.pause(2_000).await;
+    }
+
+    async fn run_pass(&self, pool: PoolId) {
+        self.operator
+            .propose(DedupCommand::SetPool { pool, is_on: true })
+            .await;
         let requested = self.cluster.raft.inspect(|state| {
             let store = state.map.store_of_pool(pool)?.services.store.as_ref()?;
             Some(store.requested)
@@ -214,7 +259,6 @@ impl Tester {
         self.operator
             .propose(DedupCommand::Start { pool, pass, at: 0 })
             .await;
-        self.operator.pause(2_000).await;
     }
 
     /// Cuts a server's power, or drains a drive for a while.
