@@ -113,6 +113,7 @@ fn make_secure(agents: &Agents, directory: &Path) -> anyhow::Result<()> {
 /// Gives `image` a tree of snapshots, compression and limits, and puts a volume into the trash. Returns an encrypted clone.
 async fn use_services(
     agents: &Agents,
+    level: Level,
     load: &Load,
     image: &mut Image,
     snapshots: &mut Vec<Image>,
@@ -143,7 +144,14 @@ async fn use_services(
     run("pool set default --trash 366d".into())?;
     run("volume create deleted --size 1MiB --ec 2+1".into())?;
     run("volume delete deleted".into())?;
-    run(format!("volume clone {name}@second clone --encrypt"))?;
+    let stays_a_clone = if level.supports(Feature::Protection) {
+        " --no-flatten"
+    } else {
+        ""
+    };
+    run(format!(
+        "volume clone {name}@second clone --encrypt{stays_a_clone}"
+    ))?;
     let mut clone = attach("clone".into(), &snapshots[1])?;
     let device = contents::connect(agents, &clone.subnqn).await?;
     load.churn(&mut clone, &device, 16).await?;
@@ -228,7 +236,7 @@ pub(crate) async fn record(weft: &Path, directory: &Path, subnet: [u8; 3]) -> an
     }
     let mut snapshots = Vec::new();
     if level.supports(Feature::DataServices) {
-        let clone = use_services(&agents, &load, volumes[0].get_mut(), &mut snapshots).await?;
+        let clone = use_services(&agents, level, &load, volumes[0].get_mut(), &mut snapshots).await?;
         volumes.push(RefCell::new(clone));
     }
     if level.supports(Feature::Dedup) {

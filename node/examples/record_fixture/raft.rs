@@ -25,10 +25,13 @@ use weft_state::command::{BandProposal, NewDrive, NewNode, NewPool, NewVolume, R
 use weft_state::constants::Constant;
 use weft_state::healing::HealCommand;
 use weft_state::map::{DomainLevel, DriveHome, IncarnationState, Origin, Phase, Presentation, Volume};
+use weft_state::model::GapCommand;
 use weft_state::recovery::RecoveryCommand;
 use weft_state::rule::PlacementCommand;
 use weft_state::scan_sets::ScanSetCommand;
 use weft_state::security::SecurityCommand;
+use weft_state::services::ServiceCommand;
+use weft_state::settings::ExtraOptions;
 use weft_state::tiers::{FastPool, TierCommand};
 use weft_state::{ClusterMap, Command, Feature, Level, Reply};
 
@@ -305,6 +308,7 @@ impl Driver {
             }
             (_, 112..118, _) if map.supports(Feature::ScanSets) => self.change_space(&map, pool).await?,
             (_, 118..126, _) if map.supports(Feature::Tiers) => self.change_tiers(&map, volume, node).await?,
+            (_, 126..132, _) if map.supports(Feature::Protection) => self.change_protection(&map, volume),
             _ => self.grant(&map, volume, BandPurpose::User),
         };
         self.propose(command).await.map(drop)
@@ -407,6 +411,25 @@ impl Driver {
                 Command::Drive(DriveCommand::FinishDeallocation { by, chunks })
             }
         })
+    }
+
+    /// Draws a command of level 8: an option, a decision about a gap, or a change of a code with or without consent.
+    fn change_protection(&mut self, map: &ClusterMap, volume: &Volume) -> Command {
+        let mut chosen = ExtraOptions::default();
+        chosen.no_flatten = Some(self.random.random());
+        let geometry = Geometry {
+            k: self.random.random_range(1..=4),
+            m: self.random.random_range(1..=2),
+        };
+        let pool = volume.pool;
+        let volume = volume.id;
+        match self.random.random_range(0..6) {
+            0 => ServiceCommand::SetExtraOptions { volume, chosen }.into(),
+            1 => GapCommand::Flatten(volume).into(),
+            2 | 3 => Command::SetPoolGeometry { pool, geometry },
+            4 => Command::SetPoolGeometry { pool, geometry }.with_consent(map),
+            _ => Command::SetGeometry { volume, geometry }.with_consent(map),
+        }
     }
 
     /// Adds commands of level 4. The simulated nodes never confirm, so the cluster stays open.

@@ -132,6 +132,16 @@ fn opens_takes_writes_and_restarts(level: u32, before_restart: impl FnOnce(&mut 
     cluster.verify_and_write(3);
 }
 
+fn finish_upgrade(agents: &Agents) {
+    let is_finished = |agents: &Agents| agents.weft_ok(&["upgrade", "finish"]).is_ok();
+    agents.wait_until("the upgrade is finished", is_finished).unwrap();
+}
+
+/// Returns the gap of the encrypted clone, whose base is not encrypted.
+fn gap_of_clone(agents: &Agents) -> serde_json::Value {
+    run(agents, "volume show clone")["info"]["protection"]["gaps"][0].clone()
+}
+
 /// Waits for a leader, and returns the level in its map. `weft upgrade status` would make each agent hash its binary.
 fn cluster_level(agents: &Agents) -> Level {
     agents
@@ -153,11 +163,7 @@ fn a_cluster_of_level_0_opens_and_finishes_its_upgrade_once_every_node_is_up() {
             "{message}"
         );
         agents.start(4).unwrap();
-        agents
-            .wait_until("the upgrade is finished", |agents| {
-                agents.weft_ok(&["upgrade", "finish"]).is_ok()
-            })
-            .unwrap();
+        finish_upgrade(agents);
         let printed = agents.weft_ok(&["--version"]).unwrap();
         let version = printed.trim().strip_prefix("weft ").unwrap();
         assert_eq!(run(agents, "upgrade status")["nodes"][0]["version"], version);
@@ -167,33 +173,21 @@ fn a_cluster_of_level_0_opens_and_finishes_its_upgrade_once_every_node_is_up() {
 #[test]
 fn a_cluster_of_level_1_opens() {
     opens_takes_writes_and_restarts(1, |agents| {
-        agents
-            .wait_until("the upgrade is finished", |agents| {
-                agents.weft_ok(&["upgrade", "finish"]).is_ok()
-            })
-            .unwrap();
+        finish_upgrade(agents);
     });
 }
 
 #[test]
 fn a_cluster_of_level_2_opens() {
     opens_takes_writes_and_restarts(2, |agents| {
-        agents
-            .wait_until("the upgrade is finished", |agents| {
-                agents.weft_ok(&["upgrade", "finish"]).is_ok()
-            })
-            .unwrap();
+        finish_upgrade(agents);
     });
 }
 
 #[test]
 fn a_cluster_of_level_3_opens() {
     opens_takes_writes_and_restarts(3, |agents| {
-        agents
-            .wait_until("the upgrade is finished", |agents| {
-                agents.weft_ok(&["upgrade", "finish"]).is_ok()
-            })
-            .unwrap();
+        finish_upgrade(agents);
     });
 }
 
@@ -222,17 +216,13 @@ fn a_secure_cluster_of_level_4_opens() {
 #[test]
 fn a_cluster_of_level_6_opens() {
     opens_takes_writes_and_restarts(6, |agents| {
-        agents
-            .wait_until("the upgrade is finished", |agents| {
-                agents.weft_ok(&["upgrade", "finish"]).is_ok()
-            })
-            .unwrap();
+        finish_upgrade(agents);
         assert_eq!(run(agents, "pool show default")["info"]["ec"], "4+2");
     });
 }
 
 #[test]
-fn a_cluster_of_level_7_opens() {
+fn a_cluster_of_level_7_opens_and_closes_its_gap_after_the_upgrade() {
     opens_takes_writes_and_restarts(7, |agents| {
         assert_eq!(run(agents, "pool show default")["info"]["automatic_ec"], true);
         assert!(run(agents, "volume show copy")["info"]["shared_bytes"].as_u64() > Some(0));
@@ -241,17 +231,28 @@ fn a_cluster_of_level_7_opens() {
             .snapshots()
             .filter_map(|(.., snapshot)| snapshot.holds.get("audit"));
         assert!(holds.any(|hold| hold.is_administrators));
+        assert_eq!(gap_of_clone(agents)["state"], "needs_upgrade");
+        finish_upgrade(agents);
+        let is_closed = |agents: &Agents| gap_of_clone(agents).is_null();
+        agents.wait_until("the clone is flattened", is_closed).unwrap();
+        assert_eq!(
+            run(agents, "volume show clone")["info"]["protection"]["encrypted"],
+            true
+        );
+    });
+}
+
+#[test]
+fn a_cluster_of_level_8_opens() {
+    opens_takes_writes_and_restarts(8, |agents| {
+        let gap = gap_of_clone(agents);
+        assert_eq!([&gap["cause"], &gap["state"]], ["plain_base", "declined"]);
     });
 }
 
 #[test]
 fn a_cluster_of_level_5_opens_with_its_snapshots_and_its_encrypted_clone() {
     opens_takes_writes_and_restarts(5, |agents| {
-        agents
-            .wait_until("the upgrade is finished", |agents| {
-                agents.weft_ok(&["upgrade", "finish"]).is_ok()
-            })
-            .unwrap();
         let clone = run(agents, "volume show clone");
         assert_eq!(
             (&clone["info"]["clone_of"], &clone["info"]["encrypted"]),
@@ -260,6 +261,7 @@ fn a_cluster_of_level_5_opens_with_its_snapshots_and_its_encrypted_clone() {
         assert_eq!(run(agents, "volume show narrow")["info"]["qos"]["weight"], 200);
         assert_eq!(clone["info"]["compression"], "lz4");
         assert_eq!(run(agents, "snapshot schedule list")[0]["keep"], 2);
+        finish_upgrade(agents);
     });
 }
 
@@ -270,11 +272,7 @@ fn a_volume_of_the_first_release_is_snapshotted_and_cloned() {
     cluster.verify_and_write(1);
     let agents = &cluster.agents;
     crate::common::expect_refusal(agents, "snapshot create wide s", 4, "weft upgrade finish");
-    agents
-        .wait_until("the upgrade is finished", |agents| {
-            agents.weft_ok(&["upgrade", "finish"]).is_ok()
-        })
-        .unwrap();
+    finish_upgrade(agents);
     run(agents, "snapshot create wide s");
     run(agents, "volume clone wide@s clone");
     for name in ["wide@s", "clone"] {
