@@ -29,7 +29,7 @@ pub struct Protection {
     /// Whether all data is encrypted.
     #[serde(skip_serializing_if = "is_default")]
     pub is_encrypted: bool,
-    /// The pools whose drives hold data.
+    /// The pools whose drives hold data, or get data from the next epoch on.
     pub pools: BTreeSet<PoolId>,
     /// Whether a scrub or a salvage has found blocks that cannot be read.
     #[serde(skip_serializing_if = "is_default")]
@@ -107,6 +107,13 @@ impl<'a> Assessor<'a> {
             has_unrepaired: volume.scrub.has_unrepaired(),
             ..Protection::default()
         };
+        // The next epoch opens only once it can write to its own pools.
+        if let Some(next) = map.pools.get(&volume.next_placement().pool) {
+            protection.pools.insert(next.id);
+            protection
+                .pools
+                .extend(map.fast_pool_of(next).map(|fast| fast.id));
+        }
         // New writes get the former placement until the next epoch.
         let pending = volume
             .tiers

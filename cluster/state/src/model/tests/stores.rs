@@ -143,6 +143,7 @@ fn a_move_is_unfinished_while_shared_blocks_lie_in_the_former_pool() {
     let (mut cluster, volume, _) = sharing(Level::MAX, geometry(2, 1));
     let pool = cluster.other_pool("other", geometry(2, 1), DomainLevel::Node, DriveClass::Tlc);
     cluster.accept(moved(volume, pool));
+    assert_eq!(cluster.verdict(volume).pools, [POOL, pool].into());
     cluster.next_epoch(volume);
     assert_eq!(
         cluster.gaps(volume),
