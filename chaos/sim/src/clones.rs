@@ -44,7 +44,7 @@ impl Model {
     }
 
     /// Returns the model of the new volume `volume`.
-    pub(super) fn empty(volume: VolumeId, cluster: &Cluster) -> Self {
+    fn empty(volume: VolumeId, cluster: &Cluster) -> Self {
         let zeroes = Bytes::from(vec![0; BLOCK_BYTES]);
         let blocks = vec![Some(zeroes); cluster.plan.total_blocks() as usize];
         Self { volume, blocks }
@@ -83,6 +83,15 @@ impl Model {
             self.send(operator, LbaRange { start, count }, is_write).await;
             operator.pause(100).await;
         }
+    }
+
+    /// Trims all but the first `kept` blocks.
+    pub(super) async fn shorten(&mut self, operator: &mut Operator, kept: u64) {
+        let range = LbaRange {
+            start: Lba(kept),
+            count: self.blocks.len() as u64 - kept,
+        };
+        self.send(operator, range, false).await;
     }
 
     async fn send(&mut self, operator: &mut Operator, range: LbaRange, is_write: bool) {

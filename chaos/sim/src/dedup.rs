@@ -62,9 +62,14 @@ impl Blocks for WrongBlocks {
     }
 
     fn fingerprints(&self, versions: Vec<Version>) -> LocalBoxFuture<'static, Option<Vec<u64>>> {
+        let is_true = self
+            .agent
+            .upgrade()
+            .is_some_and(|agent| agent.cluster.plan.outgrows_store);
+        let dropped_bits = if is_true { 0 } else { 56 };
         let whole = self.call(move |blocks| blocks.fingerprints(versions));
         whole
-            .map(|whole| Some(whole?.iter().map(|one| one >> 56).collect()))
+            .map(move |whole| Some(whole?.iter().map(|one| one >> dropped_bits).collect()))
             .boxed_local()
     }
 

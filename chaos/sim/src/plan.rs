@@ -101,6 +101,8 @@ pub(super) struct Plan {
     pub(super) tiers: Option<Tiers>,
     /// Whether the run is one of [`super::protection`].
     pub(super) tests_protection: bool,
+    /// Whether such a run starts with a large store without parity. Its de-duplication has true fingerprints.
+    pub(super) outgrows_store: bool,
 }
 
 /// Blocks that one task of a host with several paths has for itself in each volume.
@@ -197,6 +199,7 @@ impl Plan {
             blinds_scan: false,
             hides_last_shards: false,
             tests_protection: false,
+            outgrows_store: false,
         };
         if plan.drains_hung_drive {
             (plan.volumes, plan.threads, plan.length) = (2, 2, Duration::from_secs(17));

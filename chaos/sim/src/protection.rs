@@ -72,7 +72,8 @@ impl Plan {
             changes: 0,
         });
         self.volumes = 1;
-        self.blocks = 384;
+        self.outgrows_store = rng.chance(1, 6);
+        self.blocks = if self.outgrows_store { 2048 } else { 384 };
         self.multipath = 0;
         self.shares = false;
         self.encrypts = false;
@@ -112,7 +113,12 @@ pub(super) fn run(cluster: &Rc<Cluster>) -> Result<Trials, String> {
 impl Tester {
     async fn work(mut self) -> Result<Trials, String> {
         self.start().await?;
-        for _ in 0..self.operator.rng.between(20, 40) {
+        let changes = if self.cluster.plan.outgrows_store {
+            3
+        } else {
+            self.operator.rng.between(20, 40)
+        };
+        for _ in 0..changes {
             let changed = self.change().await?;
             self.operator.pause(400).await;
             let index = match changed {

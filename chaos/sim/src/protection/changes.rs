@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use weft_proto::band::Geometry;
 use weft_proto::id::{PoolId, VolumeId};
-use weft_state::Command;
 use weft_state::healing::{HealCommand, PolicySetting};
 use weft_state::map::Origin;
 use weft_state::services::{DedupCommand, ServiceCommand};
 use weft_state::settings::ExtraOptions;
 use weft_state::tiers::{FastPool, TierCommand};
+use weft_state::{ClusterMap, Command};
 
 use super::Tester;
 use crate::clones::Model;
@@ -26,40 +26,73 @@ const GEOMETRIES: [(u8, u8); 7] = [(2, 0), (1, 1), (2, 1), (3, 1), (1, 2), (2, 2
 impl Tester {
     /// Slows healing down, and fills the first volume.
     pub(super) async fn start(&mut self) -> Result<(), String> {
-        for (setting, value) in [
-            (PolicySetting::RebuildMinMibPerSecond, 1),
-            (PolicySetting::RebuildMaxMibPerSecond, 1),
-            // The drives of a trial return.
-            (PolicySetting::RebuildDelaySeconds, 3600),
-        ] {
-            self.cluster
-                .must(Command::Heal(HealCommand::SetPolicy { setting, value }));
-        }
+        self.limit_healing(1);
+        // The drives of a trial return.
+        self.set_policy(PolicySetting::RebuildDelaySeconds, 3600);
         self.fill(volume_id(0)).await?;
-        if self.operator.rng.chance(1, 4) {
+        if self.cluster.plan.outgrows_store {
             self.outgrow_a_store().await?;
         }
         Ok(())
     }
 
-    /// Lets volumes without parity fill a store, and then runs a pass beside a small volume with parity. That pass ends before
-    /// the store is re-encoded, which random changes rarely bring about.
+    fn set_policy(&self, setting: PolicySetting, value: u64) {
+        self.cluster
+            .must(Command::Heal(HealCommand::SetPolicy { setting, value }));
+    }
+
+    fn limit_healing(&self, mib_per_second: u64) {
+        let mut settings = [
+            PolicySetting::RebuildMinMibPerSecond,
+            PolicySetting::RebuildMaxMibPerSecond,
+        ];
+        // The minimum must never exceed the maximum.
+        if mib_per_second > 1 {
+            settings.reverse();
+        }
+        for setting in settings {
+            self.set_policy(setting, mib_per_second);
+        }
+    }
+
+    /// Lets volumes without parity fill a store, and gives a small volume parity before it has shared its blocks. The store then
+    /// takes long to follow, which random changes rarely bring about.
     async fn outgrow_a_store(&mut self) -> Result<(), String> {
-        for _ in 0..3 {
-            if let Some(volume) = self.create_in(OTHER_POOL, Geometry { k: 2, m: 0 }).await {
-                self.fill(volume).await?;
-            }
-        }
-        self.run_pass(OTHER_POOL).await;
-        self.operator.host.process.sleep(Duration::from_secs(15)).await;
-        if let Some(volume) = self.create_in(OTHER_POOL, Geometry { k: 2, m: 1 }).await {
+        let without_parity = Geometry { k: 2, m: 0 };
+        let Some(mut volume) = self.create_in(OTHER_POOL, without_parity).await else {
+            return Ok(());
+        };
+        self.fill(volume).await?;
+        let index = self.volumes.len() - 1;
+        for blocks in [self.cluster.plan.total_blocks() - 1, 16] {
+            let Some(copy) = self.clone_into(index, OTHER_POOL, without_parity).await else {
+                return Ok(());
+            };
             self.await_rest().await?;
-            let mut model = Model::empty(volume, &self.cluster);
-            model.change(&mut self.operator).await;
-            self.volumes.push(model);
+            self.volumes[copy].shorten(&mut self.operator, blocks).await;
+            volume = self.volumes[copy].volume;
+            self.operator.propose(ServiceCommand::Flatten { volume }).await;
+            self.operator
+                .wait_for(|map| map.volumes[&volume].services.base.is_none().then_some(()))
+                .await;
         }
+        self.limit_healing(256);
         self.run_pass(OTHER_POOL).await;
-        self.operator.host.process.sleep(Duration::from_secs(3)).await;
+        let has_ended = |map: &ClusterMap| {
+            let store = map
+                .store_of_pool(OTHER_POOL)
+                .and_then(|store| store.services.store.as_ref());
+            store.is_none_or(|store| !store.is_running()).then_some(())
+        };
+        self.operator.wait_for(has_ended).await;
+        let geometry = Geometry { k: 2, m: 1 };
+        self.operator
+            .propose(Command::SetGeometry { volume, geometry })
+            .await;
+        self.operator.pause(400).await;
+        self.limit_healing(1);
+        self.run_pass(OTHER_POOL).await;
+        self.operator.host.process.sleep(Duration::from_secs(6)).await;
         Ok(())
     }
 
@@ -193,14 +226,20 @@ impl Tester {
         Ok(Some(self.volumes.len() - 1))
     }
 
-    /// Clones a new snapshot, perhaps into another pool, with another code or with a key.
     async fn clone_volume(&mut self, index: usize) -> Option<usize> {
+        let pool = self.any_pool();
+        let geometry = self.any_geometry();
+        self.clone_into(index, pool, geometry).await
+    }
+
+    /// Clones a new snapshot, perhaps with a key. Returns the clone's index.
+    async fn clone_into(&mut self, index: usize, pool: PoolId, geometry: Geometry) -> Option<usize> {
         let volume = self.volumes[index].volume;
         let snapshot = self.operator.take(&[volume]).await.pop()?.id;
         self.created += 1;
         let mut new = self.cluster.describe_volume(self.created);
-        new.pool = self.any_pool();
-        new.geometry = Some(self.any_geometry());
+        new.pool = pool;
+        new.geometry = Some(geometry);
         new.extra.no_flatten = self.operator.rng.chance(1, 3).then_some(true);
         let uuid = new.uuid;
         let has_key = self

@@ -175,7 +175,8 @@ impl Tester {
         if claim.survives.servers > 0 && rng.chance(1, 2) {
             let mut nodes = self.cluster.nodes();
             rng.shuffle(&mut nodes);
-            nodes.truncate(claim.survives.servers.into());
+            // Data may survive on a single server, but an owner's lease needs 1 + m drives.
+            nodes.truncate(usize::from(claim.survives.servers).min(nodes.len() - 2));
             drives.retain(|drive| nodes.iter().any(|node| drive.home == DriveHome::Node(*node)));
             absent.extend(drives.iter().map(|drive| drive.id));
             return absent;
