@@ -161,8 +161,8 @@ fn neither_the_cache_nor_a_rewrite_hides_the_lost_blocks_of_a_base() {
     let file = directory.path().join("export.raw");
     let export = ["volume", "export", "clone", file.to_str().unwrap(), "--force"];
     run(&agents, "snapshot create v s");
-    // It survives two lost nodes.
-    run(&agents, "volume clone v@s clone --ec 1+2");
+    // Its own bands survive two lost nodes.
+    run(&agents, "volume clone v@s clone --ec 1+2 --no-flatten");
     wait_until_accepted(&agents, &["volume", "move", "clone", "--to", "n2"]);
     agents.weft_ok(&export).unwrap();
     assert!(agents.metric(1, "weft_base_cache_bytes", "") > Some(0.0));
