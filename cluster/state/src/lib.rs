@@ -15,7 +15,7 @@
 //! - [`recovery`]: noticing that the state is older than the drives, and restoring it from them;
 //! - [`security`]: who may call a secure cluster, and what each role may do;
 //! - [`hosts`], [`secrets`]: who may use a volume, and how they prove it;
-//! - `model`: what a volume is, what holds its bytes, and what it survives; [`settings`]: what a user chooses for it;
+//! - `model`: a volume's kind, sources and protection; [`settings`]: the options that a user chooses for a volume;
 //! - [`services`]: snapshots, clones, limits and the trash;
 //! - [`events`]: the cluster's recent history;
 //! - [`rule`]: which drives a band may use together; [`reserve`]: the space that host writes never get;

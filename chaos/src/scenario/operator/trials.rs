@@ -197,7 +197,7 @@ impl Trials<'_> {
         self.cluster.wait_until_complete()
     }
 
-    /// The clone is encrypted and has more parity. A volume operator who cannot see its base exports it and backs it up.
+    /// The clone is encrypted and has more parity. A volume operator who cannot see the base exports and backs up a thin clone.
     fn clone_a_weaker_base(&mut self, name: &str) -> anyhow::Result<()> {
         let base = format!("{name}-base");
         self.import_new(&base, "--ec 2+1")?;

@@ -217,7 +217,8 @@ fn a_backup_keeps_the_retention_under_which_it_was_taken() {
         .map
         .backup_rules(&cluster.state.map.volumes[&volume], "nas");
     let kept = |cluster: &Checked| {
-        let (map, repository) = (&cluster.state.map, "nas".to_owned());
+        let map = &cluster.state.map;
+        let repository = "nas".to_owned();
         let present = map.backup_schedules(&map.volumes[&volume])[&repository];
         map.retention_under(&rules, &map.volumes[&volume], "nas", present)
             .keep

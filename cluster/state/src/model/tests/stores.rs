@@ -5,7 +5,8 @@ use crate::services::{DedupCommand, PassResult};
 
 impl Checked {
     fn start_pass(&mut self, pass: u64) -> VolumeId {
-        let (pool, at) = (POOL, 0);
+        let pool = POOL;
+        let at = 0;
         self.accept(DedupCommand::Start { pool, pass, at }.into());
         self.state.map.store_of_pool(POOL).unwrap().id
     }
@@ -204,7 +205,8 @@ fn dropped_references_start_a_pass_once_the_pool_needs_space() {
 fn damage_in_a_store_reaches_the_clones_of_its_members() {
     let (mut cluster, member, store) = sharing(Level::MAX, geometry(2, 1));
     let clone = cluster.clone_as(member, new_volume("clone"), None);
-    let (volume, pass) = (store, 1);
+    let volume = store;
+    let pass = 1;
     let by = crate::map::Origin::Operator;
     cluster.accept(Command::StartScrub {
         volume,
