@@ -116,10 +116,9 @@ impl Engine {
     /// The root could not be published.
     pub async fn account_for_copy(&self) -> Result<(), VolumeError> {
         let core = &self.0;
-        if core.is_serving()
-            && core.space.admission() != Admission::Open
-            && core.checkpoint.log_bytes() >= COPY_LOG_BYTES
-        {
+        let may_be_near_limit =
+            core.space.admission() != Admission::Open || core.space.accounting.hides_open_bands();
+        if core.is_serving() && may_be_near_limit && core.checkpoint.log_bytes() >= COPY_LOG_BYTES {
             Box::pin(checkpoint::run(core, Purpose::Ordinary)).await?;
         }
         Ok(())

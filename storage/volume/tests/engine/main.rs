@@ -4,6 +4,7 @@
 
 mod atomic;
 mod common;
+mod copies;
 mod crash;
 mod model;
 mod no_parity;

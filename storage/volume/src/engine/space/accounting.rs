@@ -47,6 +47,15 @@ pub(super) struct Accounting {
     swept: RefCell<(u64, Vec<Neighbours>)>,
 }
 
+impl Accounting {
+    /// Whether the last root claimed no room in open bands, as the roots of a closed pool do. Once the pool has opened
+    /// again, only another root tells the pool of data in those bands.
+    pub(super) fn hides_open_bands(&self) -> bool {
+        let published = self.published.get();
+        published.is_some_and(|(usage, _)| usage.open_bytes == 0)
+    }
+}
+
 /// What a root's usage takes from the moment of its capture.
 #[derive(Clone, Copy)]
 pub(crate) struct Captured {
