@@ -184,6 +184,14 @@ fn a_volume_is_never_served_without_its_filters() {
         4,
         "node n1 lacks filter sm4 version 1",
     );
+    let keeps_n3 = |agents: &Agents| {
+        let verdict = agents.weft(&["node", "ok-to-stop", "n3"]).unwrap();
+        let said = [verdict.stdout, verdict.stderr].concat();
+        !verdict.status.success() && String::from_utf8_lossy(&said).contains("volume v needs filter sm4")
+    };
+    agents
+        .wait_until("the filter keeps n3 running", keeps_n3)
+        .unwrap();
 
     restart(&mut agents, 2);
     wait_for_error(&agents, "the agent's program lacks filter sm4 version 1");

@@ -1,6 +1,7 @@
 //! The model of a volume on real agents: what waits, stops and background jobs do about bases, stores, fast pools and keys.
 
 mod retention;
+mod waits;
 
 use std::fs;
 use std::path::{Path, PathBuf};
