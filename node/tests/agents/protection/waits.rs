@@ -7,8 +7,10 @@ use weft_node::local_cluster::Agents;
 use super::{THROTTLE, UNTHROTTLE, filled, info, site, wait_until};
 use crate::common::{folder, run};
 
+/// Starts a command that waits. Its timeout ends the command after a failed test.
 fn start(agents: &Agents, line: &str) -> Child {
     let mut command = agents.command(&Vec::from_iter(line.split(' ')));
+    command.args(["--timeout", "10m"]);
     let command = command.stdout(Stdio::null()).stderr(Stdio::piped());
     command.spawn().unwrap()
 }
