@@ -51,7 +51,7 @@ pub const SILENCE: Duration = Duration::from_millis(1000);
 /// The interval between the heartbeats of a session.
 pub const HEARTBEAT: Duration = Duration::from_millis(200);
 /// The time after which a decision is repeated if it has not been seen to take effect.
-const PATIENCE: Duration = Duration::from_millis(500);
+const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// The longest interval between decisions. It is well below the gap that [`LeaderCore::awake`] treats as a pause.
 const LOOK: Duration = Duration::from_millis(200);
 const _: () = assert!(LOOK.as_millis() * 2 < SILENCE.as_millis());
@@ -171,7 +171,7 @@ impl LeaderCore {
             .values()
             .chain(self.deleted.values())
             .chain(self.assigned.values().map(|(_, at)| at))
-            .map(|at| *at + PATIENCE);
+            .map(|at| *at + RETRY_AFTER);
         // A deadline in the past has been acted on, or never will be.
         let deadlines = self
             .heard
@@ -208,7 +208,7 @@ impl LeaderCore {
         self.heard.retain(|id, _| map.incarnations.contains_key(id));
         self.declared.retain(|id, _| map.is_live(*id));
         self.assigned
-            .retain(|_, (_, at)| now.saturating_sub(*at) <= PATIENCE);
+            .retain(|_, (_, at)| now.saturating_sub(*at) <= RETRY_AFTER);
         self.deleted.retain(|id, _| map.volumes.contains_key(id));
 
         let mut decisions = Decisions {
@@ -241,7 +241,7 @@ impl LeaderCore {
                 Some(cause) => {
                     dead.insert(incarnation.id);
                     let declared = self.declared.get(&incarnation.id);
-                    if declared.is_none_or(|at| now.saturating_sub(*at) > PATIENCE) {
+                    if declared.is_none_or(|at| now.saturating_sub(*at) > RETRY_AFTER) {
                         self.declared.insert(incarnation.id, now);
                         decisions.deaths.push((incarnation.id, cause));
                     }
@@ -349,7 +349,7 @@ impl LeaderCore {
             let under_way = self
                 .deleted
                 .get(&volume.id)
-                .is_some_and(|at| now.saturating_sub(*at) <= PATIENCE);
+                .is_some_and(|at| now.saturating_sub(*at) <= RETRY_AFTER);
             if stopped && !under_way {
                 self.deleted.insert(volume.id, now);
                 commands.push(Command::FinishDelete {

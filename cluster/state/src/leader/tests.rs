@@ -551,7 +551,7 @@ fn a_leader_that_is_due_probes_again_and_repeats_what_had_no_effect() {
         }
         assert!(now < ms(2000));
     };
-    assert_eq!(repeated, ms(12) + PATIENCE + ms(1));
+    assert_eq!(repeated, ms(12) + RETRY_AFTER + ms(1));
 }
 
 #[test]
