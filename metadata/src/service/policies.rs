@@ -7,11 +7,10 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
 use weft_security::unix_now;
-use weft_state::events::{EVENTS_MAX, MoveCause, Stamp};
+use weft_state::events::{EVENTS_MAX, MoveCause, Observation, Stamp};
 use weft_state::leader::drives::{DECISION_INTERVAL, DrivePolicy};
 use weft_state::leader::owners::{Move, OwnerPolicy};
 use weft_state::map::node_of;
-use weft_state::report::Reports;
 use weft_state::time::Clocks;
 use weft_state::{ClusterMap, Command, Reply};
 
@@ -34,9 +33,9 @@ struct Policies {
 
 /// What a blocking thread works out for one decision.
 struct Plan {
-    reports: Reports,
     moves: Vec<Move>,
-    owners: OwnerPolicy,
+    commands: Vec<Command>,
+    observations: Vec<Observation>,
 }
 
 impl Driver {
@@ -74,45 +73,14 @@ impl Driver {
 
     async fn decide(&self, now: Duration, policies: &mut Policies) {
         let map = Arc::clone(&self.shared.watch_map().borrow());
-        // Both visit every volume, and need no lock on the state, so commands are applied meanwhile.
-        let (store, planned_on, mut owners) = (
-            Arc::clone(&self.reports),
-            Arc::clone(&map),
-            std::mem::take(&mut policies.owners),
-        );
-        let planning = tokio::task::spawn_blocking(move || {
-            let reports = store.current(Instant::now(), &planned_on);
-            let moves = owners.plan(now, &planned_on, &reports);
-            Plan {
-                reports,
-                moves,
-                owners,
-            }
-        });
-        let Plan {
-            reports,
+        let Some(Plan {
             moves,
-            owners,
-        } = match planning.await {
-            Ok(plan) => plan,
-            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            Err(_) => return,
+            mut commands,
+            mut observations,
+        }) = self.plan(now, Arc::clone(&map), policies).await
+        else {
+            return;
         };
-        policies.owners = owners;
-        let clocks = Clocks::compare(unix_now(), &map, &reports);
-        if clocks.is_agreed {
-            weft_security::clock::follow(clocks.time);
-        }
-        self.reports.set_time_agreed(clocks.is_agreed);
-        let leader = node_of(*self.raft.node_id());
-        let voters = settled_voters(&self.raft.metrics().borrow_watched());
-        let (mut commands, mut observations) = self.shared.read(|state| {
-            (
-                policies.drives.decide(now, unix_now(), state, &reports),
-                state.observations(leader, policies.term, voters, &reports),
-            )
-        });
-        commands.extend(map.filter_updates(&reports));
         commands.truncate(BATCH_MAX);
         observations.truncate(BATCH_MAX);
         // Moves go first: they are decided on a map that an operator may change at any moment.
@@ -146,6 +114,46 @@ impl Driver {
                 }
                 _ => {}
             }
+        }
+    }
+
+    /// Runs the policies on a blocking thread. They visit every volume, and lock the state only for one step at a time, so
+    /// commands are applied meanwhile. Returns `None` if the runtime is stopping.
+    async fn plan(&self, now: Duration, map: Arc<ClusterMap>, policies: &mut Policies) -> Option<Plan> {
+        let store = Arc::clone(&self.reports);
+        let shared = Arc::clone(&self.shared);
+        let leader = node_of(*self.raft.node_id());
+        let voters = settled_voters(&self.raft.metrics().borrow_watched());
+        let mut lent = std::mem::take(policies);
+        let planning = tokio::task::spawn_blocking(move || {
+            let reports = store.current(Instant::now(), &map);
+            let moves = lent.owners.plan(now, &map, &reports);
+            let clocks = Clocks::compare(unix_now(), &map, &reports);
+            if clocks.is_agreed {
+                weft_security::clock::follow(clocks.time);
+            }
+            store.set_time_agreed(clocks.is_agreed);
+            let mut commands = lent
+                .drives
+                .decide_in_steps(now, unix_now(), &reports, |step| shared.read(step));
+            commands.extend(map.filter_updates(&reports));
+            let observations = shared.read(|state| state.observations(leader, lent.term, voters, &reports));
+            (
+                lent,
+                Plan {
+                    moves,
+                    commands,
+                    observations,
+                },
+            )
+        });
+        match planning.await {
+            Ok((returned, plan)) => {
+                *policies = returned;
+                Some(plan)
+            }
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            Err(_) => None,
         }
     }
 

@@ -63,39 +63,74 @@ impl DrivePolicy {
         state: &ClusterState,
         reports: &Reports,
     ) -> Vec<Command> {
-        let map = &state.map;
-        if !map.supports(Feature::SelfHealing) {
-            return Vec::new();
-        }
-        let mut resumption = std::mem::take(&mut self.resumption);
-        if let Some(shutdown) = &map.shutdown {
-            let resume = resumption.decide(now, shutdown, map, reports);
-            // All other timers start again after the shutdown.
-            *self = Self {
-                resumption,
-                ..Self::default()
-            };
-            return Vec::from_iter(resume);
-        }
-        let split = Split::find(state, reports);
-        let mut commands = self.update_conditions(now, state, reports, split);
-        commands.extend(self.mark_out_or_in(now, map, reports));
-        commands.extend(drain_worn_drive(state));
-        let of_owners = match split {
-            Some(split) => Vec::from_iter(split.fail_over(map)),
-            None => self.replace_unfit_owners(now, state, reports),
+        self.decide_in_steps(now, unix_now, reports, |step| step(state))
+    }
+
+    /// Does the same as [`Self::decide`]. `lend` runs one step on the state, which may change between two steps. A step
+    /// visits every volume about once, so a large cluster can apply commands during a decision.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn decide_in_steps(
+        &mut self,
+        now: Duration,
+        unix_now: u64,
+        reports: &Reports,
+        lend: impl Fn(&mut dyn FnMut(&ClusterState)),
+    ) -> Vec<Command> {
+        let mut commands = Vec::new();
+        let mut is_suspended = false;
+        let mut step = |decide: &mut dyn FnMut(&ClusterState) -> Vec<Command>| {
+            lend(&mut |state| {
+                is_suspended |= !state.map.supports(Feature::SelfHealing) || state.map.shutdown.is_some();
+                if !is_suspended {
+                    commands.extend(decide(state));
+                }
+            });
         };
-        let commands = commands.into_iter().map(Command::Heal);
+        let mut resume = None;
+        lend(&mut |state| resume = self.follow_shutdown(now, &state.map, reports));
+        step(&mut |state| self.decide_on_drives(now, state, reports));
+        step(&mut |state| match Split::find(state, reports) {
+            Some(split) => Vec::from_iter(split.fail_over(&state.map)),
+            None => self.replace_unfit_owners(now, state, reports),
+        });
+        step(&mut |state| self.stalls.decide(now, &state.map, reports));
+        step(&mut |state| finish_separations(state, reports).collect());
+        step(&mut |state| state.soundness_updates(reports));
+        step(&mut |state| state.due_remedies(reports));
+        step(&mut |state| self.transfers.expire_leases(now, &state.map));
+        step(&mut |state| self.transfers.assign_runners(now, &state.map, reports));
+        let mut trusted_time = None;
+        step(&mut |state| {
+            trusted_time = self.trusted_time(now, unix_now, &state.map, reports);
+            Vec::new()
+        });
+        if let Some(time) = trusted_time {
+            step(&mut |state| expire_maintenance(time, &state.map).collect());
+            step(&mut |state| Vec::from_iter(self.ticker.decide(now, time, state)));
+            step(&mut |state| start_scrubs(time, &state.map).collect());
+            step(&mut |state| state.map.due_services(time));
+        }
+        commands.extend(resume);
         commands
-            .chain(of_owners)
-            .chain(self.stalls.decide(now, map, reports))
-            .chain(finish_separations(state, reports))
-            .chain(state.soundness_updates(reports))
-            .chain(state.due_remedies(reports))
-            .chain(self.transfers.expire_leases(now, map))
-            .chain(self.transfers.assign_runners(now, map, reports))
-            .chain(self.decide_by_time(now, unix_now, state, reports))
-            .collect()
+    }
+
+    /// Returns the command that ends a shutdown, once that is due. All other timers start again after a shutdown.
+    fn follow_shutdown(&mut self, now: Duration, map: &ClusterMap, reports: &Reports) -> Option<Command> {
+        let mut resumption = std::mem::take(&mut self.resumption);
+        let resume = resumption.decide(now, map.shutdown.as_ref()?, map, reports);
+        *self = Self {
+            resumption,
+            ..Self::default()
+        };
+        resume
+    }
+
+    fn decide_on_drives(&mut self, now: Duration, state: &ClusterState, reports: &Reports) -> Vec<Command> {
+        let mut commands = self.update_conditions(now, state, reports, Split::find(state, reports));
+        commands.extend(self.mark_out_or_in(now, &state.map, reports));
+        commands.extend(drain_worn_drive(state));
+        commands.into_iter().map(Command::Heal).collect()
     }
 
     fn replace_unfit_owners(
@@ -113,35 +148,17 @@ impl DrivePolicy {
         commands
     }
 
-    fn decide_by_time(
+    /// Returns the cluster's time, unless that is only the leader's own `estimate` after a start of the whole cluster.
+    fn trusted_time(
         &mut self,
         now: Duration,
         estimate: u64,
-        state: &ClusterState,
+        map: &ClusterMap,
         reports: &Reports,
-    ) -> Vec<Command> {
-        let map = &state.map;
+    ) -> Option<u64> {
         let Clocks { time, is_agreed, .. } = Clocks::compare(estimate, map, reports);
-        // After a start of the whole cluster, the estimate is the leader's own clock.
         let is_new = now.saturating_sub(*self.began.get_or_insert(now)) < REPORT_LIFETIME;
-        if is_new && !is_agreed && map.supports(Feature::Uptime) {
-            return Vec::new();
-        }
-        let expired = map
-            .nodes
-            .values()
-            .filter(|node| node.maintenance_until.is_some_and(|until| until <= time));
-        expired
-            .map(|node| {
-                Command::Heal(HealCommand::ExpireMaintenance {
-                    node: node.id,
-                    now: time,
-                })
-            })
-            .chain(self.ticker.decide(now, time, state))
-            .chain(start_scrubs(time, map))
-            .chain(map.due_services(time))
-            .collect()
+        (!is_new || is_agreed || !map.supports(Feature::Uptime)).then_some(time)
     }
 
     /// In a `split` only the kept server votes, and the drives of the other count as unreachable.
@@ -243,6 +260,19 @@ impl DrivePolicy {
             .map(|(drives, out)| HealCommand::SetOut { drives, out, by })
             .collect()
     }
+}
+
+fn expire_maintenance(time: u64, map: &ClusterMap) -> impl Iterator<Item = Command> {
+    let expired = map
+        .nodes
+        .values()
+        .filter(move |node| node.maintenance_until.is_some_and(|until| until <= time));
+    expired.map(move |node| {
+        Command::Heal(HealCommand::ExpireMaintenance {
+            node: node.id,
+            now: time,
+        })
+    })
 }
 
 fn is_expected_to_work(map: &ClusterMap, drive: &Drive) -> bool {

@@ -1,6 +1,7 @@
 //! `weft bench scale`: the real `apply`, placement, leader, map deltas and rebuild planner on the metadata of 1,000 servers,
 //! beside those of 100. With `--quick` both are a tenth of that. There is no Raft log, network or drive.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -15,7 +16,7 @@ use weft_state::leader::drives::DrivePolicy;
 use weft_state::leader::owners::OwnerPolicy;
 use weft_state::map::DriveState;
 use weft_state::propose::propose_replacement;
-use weft_state::{BandPage, Command};
+use weft_state::{BandPage, ClusterState, Command};
 use weft_volume::usage::BandUsage;
 
 use crate::fixture::large_cluster::{BANDS_PER_VOLUME, DRIVES_PER_SERVER, LargeCluster, VOLUMES_PER_SERVER};
@@ -110,12 +111,19 @@ fn measure(servers: u32) -> anyhow::Result<(LargeCluster, Vec<Figure>)> {
     Ok((cluster, figures))
 }
 
-/// Measures the work that holds commands up: the leader's policies, and the longest slice of a copy for a snapshot.
-fn measure_pauses(cluster: &LargeCluster) -> anyhow::Result<[Figure; 3]> {
+/// Measures the leader's policies, and the work that holds commands up: their longest step, and the longest slice of a copy.
+fn measure_pauses(cluster: &LargeCluster) -> anyhow::Result<[Figure; 4]> {
     let (state, reports) = (&cluster.state, cluster.reports());
     let mut drives = DrivePolicy::default();
+    let longest_step = Cell::new(Duration::ZERO);
+    let lend = |step: &mut dyn FnMut(&ClusterState)| {
+        let began = Instant::now();
+        step(state);
+        longest_step.set(longest_step.get().max(began.elapsed()));
+    };
     let of_drives = median_micros(9, |second| {
-        drop(drives.decide(Duration::from_secs(second), second, state, &reports));
+        drop(drives.decide_in_steps(Duration::from_secs(second), second, &reports, lend));
+        lend(&mut |state| drop(state.observations(NodeId(1), 1, None, &reports)));
         Ok(())
     })?;
     let mut owners = OwnerPolicy::default();
@@ -138,14 +146,20 @@ fn measure_pauses(cluster: &LargeCluster) -> anyhow::Result<[Figure; 3]> {
         (
             "the leader's policies for drives and schedules, each second",
             "µs",
-            PAUSE,
+            LINEAR,
             of_drives,
         ),
         (
             "the leader's policy for owners, each second",
             "µs",
-            PAUSE,
+            LINEAR,
             of_owners,
+        ),
+        (
+            "the longest pause while the leader runs its policies",
+            "µs",
+            PAUSE,
+            longest_step.get().as_secs_f64() * 1e6,
         ),
         (
             "the longest pause while a voter copies its state",
