@@ -16,8 +16,8 @@ import { mayChangeVolumes } from "./roles.js";
 /** The tone of each state, the worst first. A state of a later release comes before all. */
 const STATES = new Map([
   ["lost", "error"], ["unavailable", "error"], ["waiting for drives", "error"], ["waiting for base", "error"], ["locked", "error"],
-  ["critical", "error"], ["degraded", "warning"], ["unowned", "note"], ["recovering", "note"], ["unfinished", "note"],
-  ["deleting", "note"], ["healthy", "ok"],
+  ["waiting for filter", "error"], ["critical", "error"], ["degraded", "warning"], ["unowned", "note"], ["recovering", "note"],
+  ["unfinished", "note"], ["closed", "note"], ["deleting", "note"], ["healthy", "ok"],
 ]);
 
 /** @param {Volume} volume */

@@ -396,7 +396,7 @@ impl VolumeInfo {
             // All UUID types have the same text form, and volumes have no type of their own.
             uuid: DriveUuid(volume.uuid).to_string(),
             subnqn: volume.subnqn.clone(),
-            state: VolumeState::of(volume, owners, health),
+            state: VolumeState::of(map, volume, owners, health),
             health: status.map(|status| status.health),
             failures_to_spare: status.map(|status| status.failures_to_spare),
             may_fail: status.and_then(|status| status.may_fail),

@@ -181,6 +181,8 @@ pub enum VolumeState {
     Unfinished,
     /// The volume has a filter that its owner cannot run.
     WaitingForFilter,
+    /// The cluster is shut down, and opens the volume when it resumes.
+    Closed,
 }
 
 impl fmt::Display for VolumeState {
@@ -190,6 +192,7 @@ impl fmt::Display for VolumeState {
             Self::Recovering => "recovering",
             Self::WaitingForDrives => "waiting for drives",
             Self::Serving => "serving",
+            Self::Closed => "closed",
             Self::Deleting => "deleting",
             Self::Locked => "locked",
             Self::WaitingForBase => "waiting for its base or store",
@@ -555,10 +558,11 @@ impl Client {
 }
 
 impl VolumeState {
-    pub(crate) fn of(volume: &Volume, owners: &Owners, health: &ClusterHealth) -> Self {
+    pub(crate) fn of(map: &ClusterMap, volume: &Volume, owners: &Owners, health: &ClusterHealth) -> Self {
         let status = health.volumes.get(&volume.id).copied().unwrap_or_default();
         match volume.phase {
             Phase::Unowned => Self::Unowned,
+            Phase::Recovering { .. } if map.shutdown.is_some() => Self::Closed,
             Phase::Recovering { .. } => Self::Recovering,
             Phase::Serving { .. } if status.is_locked => Self::Locked,
             Phase::Serving { .. } if status.lacks_filter => Self::WaitingForFilter,

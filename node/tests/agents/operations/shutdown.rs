@@ -32,6 +32,8 @@ fn servers_stop_and_start_in_any_order_without_a_rebuild_or_a_warning() {
     expect(&agents, "cluster shutdown", 0, "may stop now");
     expect(&agents, "cluster shutdown --grace 0s", 0, "may stop now");
     expect(&agents, "snapshot create v s", 4, "the cluster is shut down");
+    expect(&agents, "volume list", 0, "closed");
+    expect(&agents, "dedup estimate default", 4, "the cluster is shut down");
     expect(&agents, "cluster set --rebuild-delay 1s", 0, "");
     agents.terminate(&[0]).unwrap();
     agents.kill(2).unwrap();
