@@ -178,7 +178,27 @@ fn a_host_with_a_key_connects_only_with_it_and_only_in_its_own_name() {
     agents
         .wait_until("both keys work", |_| works(0, &rotated) && works(0, &key))
         .unwrap();
-    secret(&["finish", HOSTNQN]);
+    on_host(async {
+        let node = agents.list[agents.owner("v").unwrap()].config.nvme_listen;
+        let associate = async |key| {
+            let address = relay(node, key, HOSTNQN, &subnqn, Derivation::Standard).await;
+            let controller = Controller::connect(path_options(address, &subnqn)).await?;
+            Ok::<Device, ConnectError>(controller.namespace(1).await.unwrap())
+        };
+        let new = loop {
+            if let Ok(device) = associate(&rotated).await {
+                break device;
+            }
+        };
+        let old = associate(&key).await.unwrap();
+        write_chunk(&old, 0, 7).await.unwrap();
+        // On another thread, so that the host keeps its associations alive.
+        let mut finish = agents.command(&["host", "secret", "finish", HOSTNQN]);
+        let finished = tokio::task::spawn_blocking(move || finish.output()).await;
+        assert!(finished.unwrap().unwrap().status.success());
+        write_chunk(&old, 0, 8).await.unwrap_err();
+        expect_chunk(&new, 0, 7).await;
+    });
     agents
         .wait_until("only the new key works", |_| {
             works(0, &rotated) && !works(0, &key)
