@@ -97,6 +97,7 @@ pub fn main(options: Options) -> LocalBoxFuture<'static, u8> {
 async fn run(options: Options) -> anyhow::Result<()> {
     supervisor::install(|_| true);
     weft_common::process::raise_file_limit();
+    weft_common::resident::lock_code();
     // The data directory holds secrets.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let sockets = GuestsConfig {

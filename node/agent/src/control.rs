@@ -84,6 +84,7 @@ pub(crate) enum ExitReason {
 /// The agent cannot start or serve. The error names the configuration key, file or address at fault.
 pub(crate) fn run(config: Config, exit_with_stdin: bool) -> anyhow::Result<ExitReason> {
     raise_file_limit();
+    weft_common::resident::lock_code();
     let data_dir = DataDir::open(&config.data_dir)?;
     // Single-threaded: disk I/O runs on blocking threads, and a second worker would spend more time on waking the first
     // worker than on work.

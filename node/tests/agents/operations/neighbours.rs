@@ -8,6 +8,26 @@ use super::{eventually, expect, incarnations, json, verify_data, write_data};
 use crate::common::{agents, cluster, folder, volume_with};
 
 #[test]
+#[ignore = "needs root"]
+fn an_agent_locks_its_code_in_memory() {
+    let directory = folder();
+    let agents = cluster(directory.path(), 1, 128);
+    let process = format!("/proc/{}", agents.process_id(0).unwrap());
+    let program = std::fs::metadata(format!("{process}/exe")).unwrap().len();
+    let is_locked = |_: &_| {
+        let status = std::fs::read_to_string(format!("{process}/status")).unwrap();
+        let locked = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmLck:"))
+            .unwrap();
+        let kib: u64 = locked.trim_end_matches("kB").trim().parse().unwrap();
+        // The rest of the file is symbols.
+        kib * 1024 > program / 4
+    };
+    agents.wait_until("the code is locked", is_locked).unwrap();
+}
+
+#[test]
 #[ignore = ".ci/full slow"]
 fn a_stall_within_the_stall_timeout_restarts_no_agent_and_a_longer_stall_fails_over() {
     let directory = folder();
