@@ -1,5 +1,8 @@
-//! Workloads take all CPU time and memory that they can get, and saturate the disk of the agents' data directories. The
-//! agents get no priority. None of them may restart, and no host may see an I/O error.
+//! Workloads take all CPU time and memory that they can get, and saturate the disk of the agents' data directories. No agent
+//! may restart, and no host may see an I/O error.
+//!
+//! The workloads run at the lowest CPU priority, which stands in for the CPU weight of `weft.slice` and needs no root. The
+//! agents get neither the slice's I/O weight nor its protection of memory.
 
 use std::num::NonZero;
 use std::os::unix::process::CommandExt as _;
@@ -34,10 +37,10 @@ impl Neighbours {
     /// Starts a shell that repeats `work` while this process lives. The kernel kills that shell first if memory runs out.
     fn start(&mut self, work: &str, argument: impl AsRef<std::ffi::OsStr>) -> anyhow::Result<()> {
         let script = format!("echo 1000 > /proc/self/oom_score_adj; while kill -0 $PPID; do {work}; done");
-        let mut shell = Command::new("sh");
-        shell.args(["-c", &script, "neighbour"]).arg(argument);
+        let mut shell = Command::new("nice");
+        shell.args(["-n", "19", "sh", "-c", &script, "neighbour"]).arg(argument);
         shell.stdin(Stdio::null()).stderr(Stdio::null()).process_group(0);
-        self.0.push(shell.spawn().context("start a neighbour with `sh`")?);
+        self.0.push(shell.spawn().context("start a neighbour with `nice` and `sh`")?);
         Ok(())
     }
 }
@@ -96,6 +99,8 @@ pub(super) fn run(cluster: &mut Cluster, directory: &Path, duration: Duration) -
     } else {
         duration
     };
+    // This process is the hosts, whose own page faults would count as pauses.
+    weft_common::resident::lock_code();
     cluster.wait_until_quiet()?;
     let baseline = cluster.baseline()?;
     let incarnations = cluster.incarnations()?;
