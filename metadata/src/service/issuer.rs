@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -21,6 +22,10 @@ use super::membership::settled_voters;
 use super::{RaftGroup, ServiceError};
 use crate::raft::Proposal;
 use crate::store::Shared;
+
+/// How often a rescue tries to get its certificate, and the pause between two attempts. `weft credential rescue` waits 30 s.
+const RESCUE_ATTEMPTS: u32 = 80;
+const RESCUE_PAUSE: Duration = Duration::from_millis(250);
 
 /// Signs certificates with the keys in this member's state. Cheap to clone.
 ///
@@ -98,6 +103,14 @@ impl Issuer {
         async move {
             self.commit(SecurityCommand::AddCredential { name, grant }, Some(actor))
                 .await?;
+            // The name is taken now, so the operator cannot repeat the command. A busy leader refuses writes while its
+            // lease has lapsed, and a new leader signs by itself.
+            for _ in 1..RESCUE_ATTEMPTS {
+                if let Ok(trust) = self.certify_due().await {
+                    return Ok(trust);
+                }
+                tokio::time::sleep(RESCUE_PAUSE).await;
+            }
             self.certify_due().await
         }
         .boxed()
@@ -173,11 +186,8 @@ impl Issuer {
         let nodes = trust
             .nodes_due(now)
             .map(|node| (Subject::Node(node), trust.node_lifetime_seconds));
-        let new = trust
-            .credentials
-            .iter()
-            .filter(|(_, grant)| grant.holder.certificate.is_none());
-        let new = new.map(|(name, grant)| (Subject::Credential(name.clone()), grant.lifetime_seconds));
+        let new = uncertified(&trust)
+            .map(|(name, grant)| (Subject::Credential(name.clone()), grant.lifetime_seconds));
         let signed = nodes
             .chain(new)
             .map(|(subject, lifetime)| self.sign(subject, now, now + lifetime));
@@ -250,7 +260,7 @@ impl Issuer {
             })
     }
 
-    /// The leader's duties, once a second: it revokes removed nodes, rotates an exposed authority, and renews.
+    /// The leader's duties, once a second: it revokes removed nodes, rotates an exposed authority, and signs what is due.
     pub(super) async fn maintain(&self) -> Result<()> {
         let now = unix_now();
         let (removed, expired, exposed, is_due) = self.shared.read(|state| {
@@ -272,7 +282,7 @@ impl Issuer {
                 removed.copied().collect::<Vec<_>>(),
                 expired.map(|(id, _)| id.clone()).collect::<BTreeSet<_>>(),
                 exposed.map(|authority| authority.number),
-                trust.nodes_due(now).next().is_some(),
+                trust.nodes_due(now).next().is_some() || uncertified(trust).next().is_some(),
             )
         });
         if is_due {
@@ -301,4 +311,10 @@ impl Issuer {
 
 fn raft_error(error: impl std::fmt::Display) -> ServiceError {
     ServiceError::Raft(error.to_string())
+}
+
+/// Returns the credentials that are registered, and have no certificate yet.
+fn uncertified(trust: &TrustList) -> impl Iterator<Item = (&String, &Grant)> {
+    let credentials = trust.credentials.iter();
+    credentials.filter(|(_, grant)| grant.holder.certificate.is_none())
 }
