@@ -104,10 +104,22 @@ impl ClusterMap {
                 | ServiceCommand::CreateEncrypted { .. }
                 | ServiceCommand::Hold(HoldCommand::Add { .. })
                 | ServiceCommand::Fill(FillCommand::Begin { .. }),
-            ) => Err(Refusal::Conflict(
+            ) => self.check_running(),
+            _ => Ok(()),
+        }
+    }
+
+    /// Refuses work that needs served volumes.
+    ///
+    /// # Errors
+    /// The cluster is shut down.
+    #[doc(hidden)]
+    pub fn check_running(&self) -> Result<(), Refusal> {
+        match self.shutdown {
+            Some(_) => Err(Refusal::Conflict(
                 "the cluster is shut down; start its servers, or run `weft cluster resume`".to_owned(),
             )),
-            _ => Ok(()),
+            None => Ok(()),
         }
     }
 }

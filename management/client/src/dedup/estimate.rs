@@ -77,7 +77,7 @@ impl Client {
     /// `progress` is told the bytes that have been read, and their total if that is known.
     ///
     /// # Errors
-    /// `Unreachable` if a volume is not served for a minute.
+    /// `Unreachable` if a volume is not served for a minute, and `Refused` while the cluster is shut down.
     pub async fn estimate_dedup(
         &self,
         pool: &str,
@@ -85,6 +85,7 @@ impl Client {
     ) -> Result<DedupEstimate> {
         let map = self.map().await?;
         map.require(Feature::Dedup)?;
+        map.check_running()?;
         let pool = pool_named(&map, pool)?;
         let in_pool = map.existing_volumes().filter(|volume| volume.pool == pool.id);
         let (plain, encrypted): (Vec<_>, Vec<_>) = in_pool.partition(|volume| volume.services.key.is_none());
