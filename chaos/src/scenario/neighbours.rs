@@ -38,9 +38,12 @@ impl Neighbours {
     fn start(&mut self, work: &str, argument: impl AsRef<std::ffi::OsStr>) -> anyhow::Result<()> {
         let script = format!("echo 1000 > /proc/self/oom_score_adj; while kill -0 $PPID; do {work}; done");
         let mut shell = Command::new("nice");
-        shell.args(["-n", "19", "sh", "-c", &script, "neighbour"]).arg(argument);
+        shell
+            .args(["-n", "19", "sh", "-c", &script, "neighbour"])
+            .arg(argument);
         shell.stdin(Stdio::null()).stderr(Stdio::null()).process_group(0);
-        self.0.push(shell.spawn().context("start a neighbour with `nice` and `sh`")?);
+        self.0
+            .push(shell.spawn().context("start a neighbour with `nice` and `sh`")?);
         Ok(())
     }
 }

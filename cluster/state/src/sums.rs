@@ -226,6 +226,8 @@ pub(crate) struct Sums {
     drives: BTreeMap<PoolId, DriveSums>,
     /// The volumes by each of their [`Shares::keys`].
     index: BTreeSet<(u64, VolumeId)>,
+    /// The volumes that are moving out of a former pool.
+    with_origin: BTreeSet<VolumeId>,
     /// What `drives` was computed from: these, the level, and each pool's rule, classes and geometries.
     roles: BTreeMap<DriveId, DriveRole>,
     nodes: Vec<(NodeId, NodeState, Option<String>)>,
@@ -259,6 +261,18 @@ impl ClusterState {
                 .into_iter()
                 .flatten(),
         )
+    }
+
+    /// Returns the volumes that are moving out of a former pool. The result is right during a command too.
+    pub(crate) fn volumes_with_origin(&self) -> Vec<&Volume> {
+        let sums = &self.sums.0;
+        let has_origin = |volume: &&Volume| volume.tiers.origin.is_some();
+        if sums.source.is_none() {
+            return self.map.volumes.values().filter(has_origin).collect();
+        }
+        let candidates = sums.with_origin.union(&sums.stale_volumes);
+        let candidates = candidates.filter_map(|id| self.map.volumes.get(id));
+        candidates.filter(has_origin).collect()
     }
 
     pub(crate) fn volume_sums(&self, pool: &Pool) -> Cow<'_, VolumeSums> {
@@ -376,6 +390,7 @@ impl ClusterState {
             stale.extend(sums.shares.keys().chain(map.volumes.keys()));
         }
         for id in stale {
+            sums.with_origin.remove(&id);
             if let Some(shares) = sums.shares.remove(&id) {
                 for share in shares.iter() {
                     sums.volumes.entry(share.pool).or_default().remove(share);
@@ -392,6 +407,7 @@ impl ClusterState {
                 }
                 sums.shares.insert(id, shares);
                 sums.index.extend(shares.keys.map(|key| (key, id)));
+                sums.with_origin.extend(volume.tiers.origin.map(|_| id));
             }
         }
         let stale = std::mem::take(&mut sums.stale_chunks);
@@ -493,7 +509,11 @@ pub(crate) fn the_sums_are_current(state: &ClusterState) -> Vec<Violation> {
             || *state.drive_sums(pool) != state.sum_drives(pool)
     };
     let pools = state.map.pools.values().filter(differs);
+    let volumes = state.map.volumes.values();
+    let with_origin = volumes.filter(|volume| volume.tiers.origin.is_some());
+    let lacks_volume = with_origin.count() != state.volumes_with_origin().len();
     pools
         .map(|pool| format!("the sums of {} are outdated", pool.id))
+        .chain(lacks_volume.then(|| "the index of moving volumes is outdated".to_owned()))
         .collect()
 }

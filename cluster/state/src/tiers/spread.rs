@@ -108,10 +108,8 @@ impl ClusterState {
 
     /// Ends the moves that were waiting only for data in bases and stores. Until then a move can be cancelled.
     pub(crate) fn end_finished_moves(&mut self) {
-        let moving = self.map.volumes.values().filter(|volume| {
-            let tiers = volume.tiers;
-            tiers.origin.is_some() && !tiers.is_displaced && tiers.next_pool.is_none()
-        });
+        let moving = self.volumes_with_origin().into_iter();
+        let moving = moving.filter(|volume| !volume.tiers.is_displaced && volume.tiers.next_pool.is_none());
         let finished = moving.filter(|volume| !self.map.reads_from_former_pool(volume));
         let finished = finished.filter(|_| self.map.supports(Feature::Protection));
         for id in Vec::from_iter(finished.map(|volume| volume.id)) {
