@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use weft_proto::band::Geometry;
 use weft_proto::id::{DriveId, NodeId};
 
 use crate::health::owner_report;
-use crate::map::{Drive, DriveHome, DriveState, Node, Volume};
+use crate::map::{Drive, DriveHome, DriveState, Node, Pool, Volume};
 use crate::redundancy::VolumeHealth;
 use crate::report::{AgentReport, Reports};
 use crate::{ClusterMap, ClusterState};
@@ -110,10 +111,28 @@ impl<'a> Agent<'a> {
 
     /// Whether the agent has the volume's key and filters, could be granted a band in the next epoch, and can read every band.
     pub(super) fn can_serve(&self, state: &ClusterState, volume: &Volume) -> bool {
+        self.can_serve_in(state, volume, state.map.next_tiers(volume))
+    }
+
+    /// Does the same as [`Self::can_serve`] for an epoch that bypasses the fast pool, as it does once that pool takes no writes.
+    /// A zoned pool cannot do without its fast pool.
+    pub(super) fn can_serve_without_fast_pool(&self, state: &ClusterState, volume: &Volume) -> bool {
+        let own = state.map.pools.get(&volume.next_placement().pool);
+        let is_needed = |pool: &Pool| own.is_some_and(|own| own.is_zoned || own.id == pool.id);
+        let tiers = state.map.next_tiers(volume).filter(|(pool, _)| is_needed(pool));
+        self.can_serve_in(state, volume, tiers)
+    }
+
+    fn can_serve_in<'s>(
+        &self,
+        state: &ClusterState,
+        volume: &Volume,
+        mut tiers: impl Iterator<Item = (&'s Pool, Geometry)>,
+    ) -> bool {
         let map = &state.map;
         let key = volume.services.key.as_ref();
         let has_key = key.is_none_or(|key| !self.report.missing_keys.contains(&key.cluster_key));
-        let can_write = map.next_tiers(volume).all(|(pool, geometry)| {
+        let can_write = tiers.all(|(pool, geometry)| {
             let drives = map
                 .installed_drives(pool)
                 .filter(|drive| self.writable.contains(&drive.id));

@@ -44,7 +44,7 @@ pub(super) fn find(
         !is_served(volume, reports) || report.is_some_and(|report| !report.drives.used.is_disjoint(outvoted))
     };
     for volume in map.existing_volumes().filter(may_depend) {
-        let can_serve = |agent: &&Agent| agent.can_serve(state, volume);
+        let can_serve = |agent: &&Agent| agent.can_serve_without_fast_pool(state, volume);
         if without.iter().any(|agent| can_serve(&agent)) {
             continue;
         }

@@ -155,6 +155,24 @@ fn a_drive_with_data_cannot_leave_its_pool_by_a_new_class() {
 }
 
 #[test]
+fn a_drive_that_only_the_fast_pool_needs_is_no_last_copy() {
+    let (mut cluster, ..) = two_pools();
+    cluster.accept(Command::DeletePool { pool: FAST });
+    cluster.accept(create("fast", DriveClass::Scm, geometry(1, 2)));
+    cluster.accept(set_fast(SLOW, Some(PoolId(3)), false));
+    let mut led = crate::tests::led::Led::new(cluster);
+    led.run(4, &|node, report| {
+        report.drives.used.extend((1..=6).map(DriveId));
+        report
+            .drives
+            .unreachable
+            .extend((node != 1).then_some(DriveId(4)));
+    });
+    let condition = led.cluster.state.map.drives[&DriveId(4)].condition;
+    assert_eq!(condition, crate::map::DriveCondition::Unreachable);
+}
+
+#[test]
 fn a_fast_pool_is_faster_as_safe_and_the_only_other_tier() {
     let (mut cluster, volume, _) = two_pools();
     cluster.expect_conflict(set_fast(SLOW, Some(SLOW), false), "cannot be its own fast pool");
