@@ -72,7 +72,7 @@ pub(super) fn lose_metadata(cluster: &Rc<Cluster>, backup: &Backup) -> Result<()
     let result = if !(0..usize::from(cluster.plan.volumes)).all(has_root) || !has_all_servers(&lost) {
         Ok(())
     } else if has_all_servers(&backup) && cluster.draw(0, 2) > 0 && !is_noticed(cluster, backup.clone()) {
-        cluster.snapshots.may_be_forgotten.set(true);
+        cluster.snapshots.go_back(&lost.map, &backup.map);
         return Ok(());
     } else {
         recover(cluster, &lost, &backup)

@@ -8,7 +8,7 @@
 //!   acknowledgement.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use weft_buffer::Bytes;
 use weft_proto::compression::Compression;
 use weft_proto::id::{SnapshotId, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
+use weft_state::ClusterMap;
 use weft_state::services::{NewSnapshot, ServiceCommand};
 use weft_volume::testing::rng::Rng;
 
@@ -57,7 +58,22 @@ pub(super) struct Snapshots {
     /// Clones that are kept to the end.
     pub(super) clones: RefCell<Vec<clones::Model>>,
     /// The metadata went back to a backup undetected, so it may have forgotten snapshots.
-    pub(super) may_be_forgotten: Cell<bool>,
+    may_be_forgotten: Cell<bool>,
+    /// The snapshots that were ready, and are pending in that backup. Their owners take them again.
+    undone: RefCell<BTreeSet<[u8; 16]>>,
+}
+
+impl Snapshots {
+    /// Notes that the metadata has gone back from `lost` to `backup`, and that no drive shows it.
+    pub(super) fn go_back(&self, lost: &ClusterMap, backup: &ClusterMap) {
+        let uuids = |map: &ClusterMap, is_ready: bool| {
+            let snapshots = map.snapshots().map(|(_, _, snapshot)| snapshot);
+            let chosen = snapshots.filter(|snapshot| snapshot.is_ready() == is_ready);
+            BTreeSet::from_iter(chosen.map(|snapshot| snapshot.uuid))
+        };
+        self.may_be_forgotten.set(true);
+        self.undone.replace(&uuids(lost, true) & &uuids(backup, false));
+    }
 }
 
 /// One operator, with a host of its own.
@@ -91,7 +107,7 @@ impl Operator {
     }
 
     /// Polls the committed map until `look` returns a value.
-    pub(super) async fn wait_for<T>(&self, look: impl Fn(&weft_state::ClusterMap) -> Option<T>) -> T {
+    pub(super) async fn wait_for<T>(&self, look: impl Fn(&ClusterMap) -> Option<T>) -> T {
         loop {
             if let Some(found) = self.host.cluster.raft.inspect(|state| look(&state.map)) {
                 return found;
@@ -242,10 +258,11 @@ impl Operator {
 
 impl Taken {
     fn exists(&self, cluster: &Cluster) -> bool {
-        cluster.raft.inspect(|state| {
-            let mut snapshots = state.map.snapshots();
-            snapshots.any(|(_, id, snapshot)| id == self.id && snapshot.uuid == self.uuid)
-        })
+        !cluster.snapshots.undone.borrow().contains(&self.uuid)
+            && cluster.raft.inspect(|state| {
+                let mut snapshots = state.map.snapshots();
+                snapshots.any(|(_, id, snapshot)| id == self.id && snapshot.uuid == self.uuid)
+            })
     }
 
     /// Returns the value of each of the snapshot's blocks, if the blocks have been read.
