@@ -35,6 +35,9 @@ pub const DECISION_INTERVAL: Duration = Duration::from_secs(1);
 /// after a single stall, which must not take it out of service.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 
+/// The scrubs that one decision starts. The other volumes are found again a second later.
+const SCRUB_STARTS_MAX: usize = 128;
+
 /// The timers of one leadership. A new leader starts them again, which can only delay a rebuild.
 #[derive(Debug, Default)]
 pub struct DrivePolicy {
@@ -108,7 +111,7 @@ impl DrivePolicy {
         if let Some(time) = trusted_time {
             step(&mut |state| expire_maintenance(time, &state.map).collect());
             step(&mut |state| Vec::from_iter(self.ticker.decide(now, time, state)));
-            step(&mut |state| start_scrubs(time, &state.map).collect());
+            step(&mut |state| start_scrubs(time, &state.map).take(SCRUB_STARTS_MAX).collect());
             step(&mut |state| state.map.due_services(time));
         }
         commands.extend(resume);
