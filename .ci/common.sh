@@ -17,8 +17,8 @@ end_section() {
   section_name=
 }
 
-# Tests on real agents mostly wait for timers, so two of them run on each core.
-share_cores_among_tests() { export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((2 * $(nproc)))}; }
+# Tests on real agents mostly wait for timers, so three of them run on two cores.
+share_cores_among_tests() { export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((3 * $(nproc) / 2))}; }
 
 # tests_of PART: prints the names of the tests that are marked `#[ignore = ".ci/full PART"]`. PART is a regular expression.
 tests_of() {
