@@ -9,7 +9,7 @@ use std::ffi::{c_int, c_void};
 use std::io;
 use std::ops::Range;
 
-/// Locks the code and constants of the program and its libraries in memory. A thread of its own reads them from the disk,
+/// Locks the code and constants of the program and its libraries in memory. A separate thread reads the pages from disk,
 /// so that a start is not delayed. A process that may not lock so much logs that, and runs without the protection.
 pub fn lock_code() {
     let warn = |error: &io::Error| {

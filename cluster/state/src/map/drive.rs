@@ -1,4 +1,4 @@
-//! A drive as the cluster map describes it: its home, its state, and the registrations that were committed for it.
+//! A drive's entry in the cluster map: home, state and committed registrations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -153,7 +153,7 @@ pub enum DriveState {
     Online,
     /// The drive is absent, and expected back.
     Offline,
-    /// The drive has lost its medium, its reservation or its label. Nothing is granted on it.
+    /// The medium, the reservation or the label is lost. No band is granted on a failed drive.
     Failed,
     /// An operator has removed the drive. This state is final.
     Removed,
