@@ -35,7 +35,7 @@ const LENT_BYTES_MIN: usize = H2C_DATA_BYTES_MAX as usize / 2;
 pub(super) enum State {
     /// Only a Fabrics Connect.
     ExpectConnect,
-    /// Nothing, until the Connect has completed.
+    /// Only the data of the Connect, until the Connect has completed.
     Connecting,
     /// One authentication command at a time, and its data. Other commands fail.
     Authenticating,
@@ -47,9 +47,6 @@ pub(super) enum State {
 
 /// The operations that [`Commands`] needs from a transport. They only queue output, which the connection sends later.
 pub(crate) trait Wire {
-    /// Whether the data of a Connect may be outside its capsule, so that the target has to fetch it.
-    const FETCHES_CONNECT_DATA: bool;
-
     /// Returns where the data of a command is.
     fn data_pointer(sqe: &Sqe) -> Result<DataPointer, Status>;
 
@@ -319,7 +316,7 @@ impl<T, W: Wire> Commands<T, W> {
             Ok(Some(data)) if data.len() == length as usize => {
                 Some(Request::new(sqe, Pieces::from_buf([data]), 0, admit(sqe), now))
             }
-            Ok(None) if W::FETCHES_CONNECT_DATA && pointer == Ok(DataPointer::Transport { length }) => {
+            Ok(None) if pointer == Ok(DataPointer::Transport { length }) => {
                 self.receive(Request::new(sqe, Pieces::new(), 0, admit(sqe), now), length);
                 None
             }

@@ -148,9 +148,6 @@ fn window_of(keyed: KeyedSgl, bytes: u32) -> Window {
 }
 
 impl Wire for RdmaWire {
-    /// An admin queue has no in-capsule data.
-    const FETCHES_CONNECT_DATA: bool = true;
-
     fn data_pointer(sqe: &Sqe) -> Result<DataPointer, Status> {
         if let Some(keyed) = KeyedSgl::from_descriptor(&sqe.sgl1) {
             return Ok(DataPointer::Transport { length: keyed.length });

@@ -39,8 +39,6 @@ impl TcpWire {
 }
 
 impl Wire for TcpWire {
-    const FETCHES_CONNECT_DATA: bool = false;
-
     #[inline]
     fn data_pointer(sqe: &Sqe) -> Result<DataPointer, Status> {
         sqe.data_pointer()
@@ -109,7 +107,7 @@ impl<T> Commands<T, TcpWire> {
                 };
                 return self.handle_capsule(capsule, now, admit);
             }
-            (State::Ready | State::Authenticating, FromHost::H2CData(data)) => {
+            (State::Ready | State::Connecting | State::Authenticating, FromHost::H2CData(data)) => {
                 return self.handle_h2c_data(data, now);
             }
             (State::Closing, _) => {}

@@ -59,6 +59,22 @@ fn connect_refuses_by_the_parameter_that_is_wrong() {
     });
 }
 
+#[test]
+fn the_data_of_a_connect_may_follow_an_r2t() {
+    run(async {
+        let (target, _) = memory_target().await;
+        let host = Identity::default();
+        let mut raw = Raw::open(target.address).await;
+        raw.initialize().await;
+        raw.command(transport(connect_sqe(7, 0, 31, 0), 1024), &[]).await;
+        assert_eq!(raw.receive().await.unwrap().pdu_type, 0x09, "an R2T");
+        let data = connect_data(host.hostid, 0xffff, host.subnqn, host.hostnqn);
+        raw.send(&h2c_data(7, 7, 0, true, &data)).await;
+        raw.answer().await.ok();
+        raw.execute(property_get(8, 0, true), &[]).await.ok();
+    });
+}
+
 /// After a restart everybody comes back at once, and whoever is late must find a place in what only it may use.
 #[test]
 fn hosts_that_fill_a_subsystem_take_no_place_in_another() {
