@@ -109,6 +109,7 @@ pub fn serve_rdma(
     registry: Rc<Registry>,
     acceptor: RdmaAcceptor,
 ) -> LocalBoxFuture<'static, ()> {
+    listener.set_default_rejection(&Rejection::NO_RESOURCES.to_private_data());
     async move {
         let mut shutdown = registry.shutdown_receiver();
         let mut connections = JoinSet::new();
@@ -146,7 +147,7 @@ async fn accept_rdma(
     registry: &Rc<Registry>,
     acceptor: &RdmaAcceptor,
 ) -> io::Result<Option<LocalBoxFuture<'static, ()>>> {
-    let mut incoming = match incoming {
+    let incoming = match incoming {
         Ok(incoming) => incoming,
         Err(error) => {
             tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -155,9 +156,6 @@ async fn accept_rdma(
     };
     let peer = incoming.peer;
     let Some(ticket) = registry.admission.admit(peer.ip()).await else {
-        incoming
-            .endpoint
-            .reject(&Rejection::NO_RESOURCES.to_private_data());
         return Ok(None);
     };
     let RdmaAccepted { authorizer, proof } = acceptor(peer, token_in(&incoming.private_data));

@@ -24,6 +24,11 @@ pub trait Listener: Send {
     /// Returns the listening address, with the port that was chosen if the caller asked for port 0.
     fn address(&self) -> SocketAddr;
 
+    /// Sets the private data that rejects a request which is dropped without an answer, or still waits when the listener is
+    /// dropped.
+    #[doc(hidden)]
+    fn set_default_rejection(&mut self, _private_data: &[u8]) {}
+
     /// Returns the next connection request.
     ///
     /// # Errors

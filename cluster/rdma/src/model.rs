@@ -54,6 +54,8 @@ struct Network {
 #[derive(Default)]
 struct Backlog {
     requests: VecDeque<(usize, Vec<u8>)>,
+    /// The reason that a request gets if it is not answered.
+    rejection: Option<Vec<u8>>,
     waker: Option<Waker>,
 }
 
@@ -243,6 +245,15 @@ impl Listener for ModelListener {
         self.address
     }
 
+    fn set_default_rejection(&mut self, private_data: &[u8]) {
+        self.model
+            .lock()
+            .listeners
+            .entry(self.address)
+            .or_default()
+            .rejection = Some(private_data.to_vec());
+    }
+
     fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Incoming>> {
         let mut network = self.model.lock();
         let backlog = network.listeners.entry(self.address).or_default();
@@ -327,6 +338,7 @@ impl Endpoint for ModelEndpoint {
             network.disconnect(self.end);
             return Ok(());
         };
+        network.ends[self.end].rejection.clone_from(&backlog.rejection);
         let mut padded = private_data.to_vec();
         padded.resize(PRIVATE_DATA_BYTES, 0);
         backlog.requests.push_back((passive, padded));

@@ -8,6 +8,7 @@
 mod abi;
 mod connection;
 mod endpoint;
+mod invalidation;
 mod listener;
 mod memory;
 
@@ -46,6 +47,11 @@ pub enum Unavailable {
     /// The address belongs to no RDMA device.
     #[error("no RDMA device has the address {0}; `rdma link` shows the network interfaces that have one")]
     Address(IpAddr),
+    /// The device speaks iWARP.
+    #[error(
+        "the RDMA device uses iWARP, and Weft serves only RoCE and InfiniBand; switch the card to RoCE, or use TCP"
+    )]
+    Iwarp,
     /// The process may lock only so many bytes.
     #[error(
         "the limit of locked memory is {} KiB, and RDMA needs at least {} MiB; set LimitMEMLOCK=infinity in the unit, \
@@ -90,6 +96,7 @@ impl Verbs {
         {
             return Err(Unavailable::Address(address));
         }
+        id.check_target_device()?;
         match locked_bytes_max() {
             Some(limit) if limit < LOCKED_BYTES_MIN => Err(Unavailable::LockedMemory(limit)),
             _ => Ok(()),
@@ -130,7 +137,7 @@ impl Fabric for Verbs {
             poll_fn(|cx| id.poll_expected(cx, event::ADDR_RESOLVED)).await?;
             id.resolve_route()?;
             poll_fn(|cx| id.poll_expected(cx, event::ROUTE_RESOLVED)).await?;
-            let endpoint: Box<dyn Endpoint> = Box::new(VerbsEndpoint::new(id, 0));
+            let endpoint: Box<dyn Endpoint> = Box::new(VerbsEndpoint::new(id, 0, None));
             Ok(endpoint)
         }
         .boxed_local()

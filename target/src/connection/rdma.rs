@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use weft_buffer::Bytes;
 use weft_proto::fabrics::TransportType;
-use weft_proto::fabrics::rdma::{ConnectRequest, Rejection, Token, acceptance, with_token};
+use weft_proto::fabrics::rdma::{ConnectRequest, Token, acceptance, with_token};
 use weft_proto::nvme::sqe::Sqe;
 use weft_rdma::{Incoming, Queue, Shape};
 use zerocopy::{FromZeros as _, IntoBytes as _};
@@ -84,10 +84,7 @@ impl Rdma {
                 ring_bytes: IO_RING_BYTES,
             },
         };
-        let mut queue = Queue::open(incoming.endpoint, shape).map_err(|(mut endpoint, error)| {
-            endpoint.reject(&Rejection::NO_RESOURCES.to_private_data());
-            error
-        })?;
+        let mut queue = Queue::open(incoming.endpoint, shape).map_err(|(_, error)| error)?;
         queue
             .endpoint()
             .accept(&with_token(&acceptance(entries), proof))?;

@@ -43,6 +43,26 @@ async fn first_byte(target: &Target) -> u8 {
 }
 
 #[test]
+fn a_request_that_waits_when_the_target_stops_is_rejected_with_a_reason() {
+    on_rdma(async || {
+        let (target, _) = memory_target().await;
+        let model = MODEL.with(Clone::clone);
+        let listener = model.listen("192.0.2.1:4420".parse().unwrap()).unwrap();
+        let mut endpoint = model.resolve(listener.address()).await.unwrap();
+        let serving = serve_rdma(
+            listener,
+            Rc::clone(&target.registry),
+            Box::new(|_, _| Default::default()),
+        );
+        endpoint.connect(&[0, 0, 1, 0, 128, 0, 127, 0]).unwrap();
+        drop(serving);
+        let error = poll_fn(|cx| endpoint.poll_established(cx)).await.unwrap_err();
+        let rejected = error.get_ref().unwrap().downcast_ref::<Rejected>().unwrap();
+        assert_eq!(rejected.private_data, [0, 0, 6, 0], "no resources");
+    });
+}
+
+#[test]
 fn a_write_whose_data_comes_in_time_is_executed() {
     on_rdma(async || {
         let (target, _) = memory_target().await;

@@ -13,6 +13,9 @@ use rustix::net::addr::SocketAddrStorage;
 use super::Unavailable;
 
 pub(super) const PS_TCP: c_int = 0x106;
+pub(super) const OPTION_ID: c_int = 0;
+pub(super) const OPTION_ID_ACK_TIMEOUT: c_int = 3;
+pub(super) const TRANSPORT_IWARP: c_int = 1;
 pub(super) const QPT_RC: c_int = 2;
 pub(super) const DEVICE_MEM_MGT_EXTENSIONS: c_uint = 1 << 21;
 
@@ -72,10 +75,18 @@ pub(super) struct CmEvent {
     pub(super) conn: ConnParam,
 }
 
+/// `struct ibv_device`.
+#[repr(C)]
+pub(super) struct Device {
+    _before_transport_type: [u32; 5],
+    pub(super) transport_type: c_int,
+}
+
 /// `struct ibv_context`. The calls of the data path are inline functions in C, which go through this table.
 #[repr(C)]
 pub(super) struct DeviceContext {
-    _before_poll_cq: [usize; 12],
+    pub(super) device: *const Device,
+    _before_poll_cq: [usize; 11],
     pub(super) poll_cq: unsafe extern "C" fn(*mut c_void, c_int, *mut Wc) -> c_int,
     pub(super) req_notify_cq: unsafe extern "C" fn(*mut c_void, c_int) -> c_int,
     _before_post_send: [usize; 12],
@@ -168,7 +179,7 @@ const _: () = {
     assert!(offset_of!(CmId, qp) == 24 && offset_of!(CmId, dst_addr) == 160);
     assert!(size_of::<ConnParam>() == 24 && offset_of!(CmEvent, conn) == 24);
     assert!(offset_of!(DeviceContext, poll_cq) == 96 && offset_of!(DeviceContext, post_send) == 208);
-    assert!(offset_of!(DeviceContext, num_comp_vectors) == 272);
+    assert!(offset_of!(DeviceContext, num_comp_vectors) == 272 && offset_of!(Device, transport_type) == 20);
     assert!(size_of::<DeviceAttr>() == 232 && offset_of!(DeviceAttr, max_qp_init_rd_atom) == 156);
     assert!(size_of::<QpInitAttr>() == 64 && offset_of!(QpInitAttr, qp_type) == 52);
     assert!(size_of::<SendWr>() == 128 && offset_of!(SendWr, rkey) == 48);
@@ -205,6 +216,7 @@ library! {
     fn rdma_create_id(*mut EventChannel, *mut *mut CmId, *mut c_void, c_int) -> c_int;
     fn rdma_destroy_id(*mut CmId) -> c_int;
     fn rdma_migrate_id(*mut CmId, *mut EventChannel) -> c_int;
+    fn rdma_set_option(*mut CmId, c_int, c_int, *mut c_void, usize) -> c_int;
     fn rdma_bind_addr(*mut CmId, *const SocketAddrStorage) -> c_int;
     fn rdma_listen(*mut CmId, c_int) -> c_int;
     fn rdma_resolve_addr(*mut CmId, *const SocketAddrStorage, *const SocketAddrStorage, c_int) -> c_int;

@@ -11,11 +11,18 @@ use rustix::net::addr::SocketAddrStorage;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use super::abi::{CmId, DeviceContext, EventChannel, Library, PS_TCP, check_created, check_errno, event};
+use super::Unavailable;
+use super::abi::{
+    self, CmId, DeviceContext, EventChannel, Library, PS_TCP, check_created, check_errno, event,
+};
 use crate::endpoint::Rejected;
 
 /// The time limit for resolving an address, and again for its route.
 const RESOLVE_MS: i32 = 2000;
+
+/// A lost packet is repeated after 4.096 µs × 2^15 = 134 ms, which a card may stretch fourfold. That is within a lease. The
+/// default of Linux 6.1 is 2.1 s.
+const ACK_TIMEOUT_EXPONENT: u8 = 15;
 
 /// A file descriptor that rdma-core owns. It is registered with the runtime of the thread that polls it.
 pub(super) struct Descriptor {
@@ -85,21 +92,66 @@ impl ConnectionId {
         check_errno(unsafe {
             (library.rdma_create_id)(created.channel, &raw mut created.id, ptr::null_mut(), PS_TCP)
         })?;
+        created.set_ack_timeout();
         Ok(created)
     }
 
-    /// Moves the identifier of a connection request from the listener's event channel to a new channel.
+    /// Moves the identifier of a connection request from the listener's event channel to a new channel. If that fails, the
+    /// request is rejected with the private data `rejection`.
     ///
     /// # Safety
     /// `id` must come from an acknowledged request. This call takes ownership of `id`, even if it fails.
-    pub(super) unsafe fn adopt(library: &'static Library, id: *mut CmId) -> io::Result<Self> {
-        // SAFETY: the caller has passed on its ownership of the identifier.
-        let mut adopted =
-            Self::with_channel(library).inspect_err(|_| unsafe { _ = (library.rdma_destroy_id)(id) })?;
+    pub(super) unsafe fn adopt(
+        library: &'static Library,
+        id: *mut CmId,
+        rejection: &[u8],
+    ) -> io::Result<Self> {
+        // SAFETY: the caller has passed on its ownership of the identifier, and the rejection outlives the call.
+        let mut adopted = Self::with_channel(library).inspect_err(|_| unsafe {
+            (library.rdma_reject)(
+                id,
+                rejection.as_ptr(),
+                u8::try_from(rejection.len()).unwrap_or(u8::MAX),
+            );
+            (library.rdma_destroy_id)(id);
+        })?;
         adopted.id = id;
         // SAFETY: the identifier and the channel are valid, and every event of the identifier has been acknowledged.
-        check_errno(unsafe { (library.rdma_migrate_id)(id, adopted.channel) })?;
+        check_errno(unsafe { (library.rdma_migrate_id)(id, adopted.channel) })
+            .inspect_err(|_| adopted.reject(rejection))?;
+        adopted.set_ack_timeout();
         Ok(adopted)
+    }
+
+    fn set_ack_timeout(&mut self) {
+        let mut exponent = ACK_TIMEOUT_EXPONENT;
+        let value = (&raw mut exponent).cast();
+        // SAFETY: the identifier is valid, and the option's value is one byte.
+        let set = unsafe {
+            (self.library.rdma_set_option)(self.id, abi::OPTION_ID, abi::OPTION_ID_ACK_TIMEOUT, value, 1)
+        };
+        if let Err(error) = check_errno(set) {
+            tracing::debug!(%error, "cannot set the RDMA acknowledgement timeout");
+        }
+    }
+
+    /// Checks that a target can work on the identifier's device, if an address has selected a device.
+    pub(super) fn check_target_device(&self) -> Result<(), Unavailable> {
+        // SAFETY: a context and its device live as long as the library.
+        let transport = unsafe {
+            self.device()
+                .as_ref()
+                .map(|context| (*context.device).transport_type)
+        };
+        transport.map_or(Ok(()), check_target_transport)
+    }
+
+    /// Rejects the connection request that this identifier stands for.
+    pub(super) fn reject(&mut self, private_data: &[u8]) {
+        let len = u8::try_from(private_data.len()).unwrap_or(u8::MAX);
+        // SAFETY: the identifier is valid, and the private data outlives the call. If the call fails, the peer is rejected
+        // without a reason when the identifier is destroyed.
+        unsafe { (self.library.rdma_reject)(self.id, private_data.as_ptr(), len) };
     }
 
     fn with_channel(library: &'static Library) -> io::Result<Self> {
@@ -205,6 +257,15 @@ impl Drop for ConnectionId {
     }
 }
 
+/// On iWARP, the buffer of an RDMA Read must allow remote writes. A target's memory allows no remote access.
+fn check_target_transport(transport: i32) -> Result<(), Unavailable> {
+    if transport == abi::TRANSPORT_IWARP {
+        Err(Unavailable::Iwarp)
+    } else {
+        Ok(())
+    }
+}
+
 /// Copies the next event and acknowledges it.
 ///
 /// # Safety
@@ -237,4 +298,21 @@ unsafe fn socket_address(storage: *const SocketAddrStorage) -> io::Result<Socket
     // SAFETY: the caller's promise covers the whole storage.
     let address = unsafe { SocketAddrAny::read(storage, size_of::<SocketAddrStorage>() as u32) };
     Ok(SocketAddr::try_from(address)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn iwarp_is_refused_by_name() {
+        // InfiniBand and RoCE both have the transport type 0.
+        assert_eq!(check_target_transport(0), Ok(()));
+        assert!(
+            check_target_transport(1)
+                .unwrap_err()
+                .to_string()
+                .contains("iWARP")
+        );
+    }
 }

@@ -8,6 +8,7 @@ use std::{io, ptr};
 use super::abi::{self, CompChannel, ConnParam, DeviceAttr, QpInitAttr, RecvWr, SendWr, Sge, Wc};
 use super::abi::{check_code, check_created, check_errno, event};
 use super::connection::{ConnectionId, Descriptor};
+use super::invalidation;
 use super::memory::Memory;
 use crate::endpoint::{Access, Completion, Endpoint, Operation, Region, Span, Work};
 
@@ -30,6 +31,8 @@ pub(super) struct VerbsEndpoint {
     id: ConnectionId,
     /// The RDMA Reads that the peer serves at once.
     peer_reads_max: u8,
+    /// For a connection request that has not been answered: the private data that rejects the request at the drop.
+    rejection: Option<Vec<u8>>,
     attributes: DeviceAttr,
     /// These three are null until `open` has created them.
     domain: *mut c_void,
@@ -51,10 +54,11 @@ unsafe impl Send for VerbsEndpoint {}
 
 impl VerbsEndpoint {
     /// Takes an identifier that has a device.
-    pub(super) fn new(id: ConnectionId, peer_reads_max: u8) -> Self {
+    pub(super) fn new(id: ConnectionId, peer_reads_max: u8, rejection: Option<Vec<u8>>) -> Self {
         Self {
             id,
             peer_reads_max,
+            rejection,
             attributes: DeviceAttr::default(),
             domain: ptr::null_mut(),
             channel: ptr::null_mut(),
@@ -225,13 +229,14 @@ impl Endpoint for VerbsEndpoint {
             .min(saturate(self.attributes.max_qp_init_rd_atom));
         let mut parameters = parameters(private_data, 0, reads_max);
         // SAFETY: as in `connect`.
-        check_errno(unsafe { (self.id.library.rdma_accept)(self.id.id, &raw mut parameters) })
+        check_errno(unsafe { (self.id.library.rdma_accept)(self.id.id, &raw mut parameters) })?;
+        self.rejection = None;
+        Ok(())
     }
 
     fn reject(&mut self, private_data: &[u8]) {
-        let len = u8::try_from(private_data.len()).unwrap_or(u8::MAX);
-        // SAFETY: as in `connect`. If it fails, the peer is rejected without a reason when the identifier is destroyed.
-        unsafe { (self.id.library.rdma_reject)(self.id.id, private_data.as_ptr(), len) };
+        self.rejection = None;
+        self.id.reject(private_data);
     }
 
     fn copy_in(&mut self, to: Span, bytes: &[u8]) {
@@ -278,9 +283,14 @@ impl Endpoint for VerbsEndpoint {
         if work.is_empty() {
             return Ok(());
         }
-        let mut refused = ptr::null_mut();
+        let device = self.id.device();
         // SAFETY: as in `post_receives`.
-        check_code(unsafe { ((*self.id.device()).post_send)(queue_pair, first, &raw mut refused) })
+        let post =
+            |first, refused: &mut *mut SendWr| unsafe { ((*device).post_send)(queue_pair, first, refused) };
+        if !invalidation::post_or_fall_back(&mut self.sends, post)? {
+            self.attributes.device_cap_flags &= !abi::DEVICE_MEM_MGT_EXTENSIONS;
+        }
+        Ok(())
     }
 
     fn take_completions(&mut self, completions: &mut Vec<Completion>) -> io::Result<()> {
@@ -390,6 +400,9 @@ fn next_in<T>(first: *mut T, index: usize, len: usize) -> *mut T {
 
 impl Drop for VerbsEndpoint {
     fn drop(&mut self) {
+        if let Some(rejection) = self.rejection.take() {
+            self.id.reject(&rejection);
+        }
         self.disconnect();
         self.notifications = None;
         let library = self.id.library;

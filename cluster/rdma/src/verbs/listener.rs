@@ -28,6 +28,8 @@ pub(super) struct VerbsListener {
     library: &'static Library,
     address: SocketAddr,
     state: State,
+    /// The private data that rejects a request which the caller has not answered.
+    rejection: Vec<u8>,
 }
 
 fn listen(library: &'static Library, address: SocketAddr) -> io::Result<ConnectionId> {
@@ -44,6 +46,7 @@ impl VerbsListener {
             library,
             address: SocketAddr::new(address.ip(), id.local_address()?.port()),
             state: State::Listening(id),
+            rejection: Vec::new(),
         })
     }
 
@@ -52,9 +55,30 @@ impl VerbsListener {
     }
 }
 
+impl Drop for VerbsListener {
+    /// Rejects the requests that wait. The kernel would reject them without a reason.
+    fn drop(&mut self) {
+        let State::Listening(listening) = &mut self.state else {
+            return;
+        };
+        while let Ok(event) = listening.try_event() {
+            // SAFETY: as in `poll_request`.
+            if event.kind == event::CONNECT_REQUEST
+                && let Ok(mut id) = unsafe { ConnectionId::adopt(self.library, event.id, &self.rejection) }
+            {
+                id.reject(&self.rejection);
+            }
+        }
+    }
+}
+
 impl Listener for VerbsListener {
     fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    fn set_default_rejection(&mut self, private_data: &[u8]) {
+        self.rejection = private_data.to_vec();
     }
 
     fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Incoming>> {
@@ -68,10 +92,16 @@ impl Listener for VerbsListener {
                         continue;
                     }
                     // SAFETY: the identifier is that of an acknowledged request, and is not used here again.
-                    let id = unsafe { ConnectionId::adopt(self.library, event.id) }?;
+                    let id = unsafe { ConnectionId::adopt(self.library, event.id, &self.rejection) }?;
+                    // A listener on all addresses learns the device only now.
+                    let peer = id
+                        .check_target_device()
+                        .map_err(io::Error::other)
+                        .and_then(|()| id.peer_address());
+                    let endpoint = VerbsEndpoint::new(id, event.reads_max, Some(self.rejection.clone()));
                     return Poll::Ready(Ok(Incoming {
-                        peer: id.peer_address()?,
-                        endpoint: Box::new(VerbsEndpoint::new(id, event.reads_max)),
+                        peer: peer?,
+                        endpoint: Box::new(endpoint),
                         private_data: event.private_data,
                     }));
                 }
