@@ -11,6 +11,7 @@ use weft_proto::id::{DriveId, IncarnationId};
 
 use crate::healing::QuarantinedChunk;
 use crate::map::Drive;
+use crate::space::DriveSpace;
 use crate::{ClusterMap, ClusterState, Feature, Refusal, Reply};
 
 /// A deallocation holds at most the drive's free space divided by this.
@@ -64,18 +65,18 @@ impl ClusterState {
             return Err(Refusal::IncarnationIsDead(by));
         }
         let is_allowed = self.map.may_deallocate(drive) && drive.is_registered(by);
-        if !is_allowed
-            || !self
-                .chunks
-                .get(&id)
-                .is_some_and(|chunks| chunks.space.may_have_freed())
-        {
+        let sweeps = self.map.supports(Feature::DeallocationSweep);
+        let has_work = |space: &DriveSpace| space.may_have_freed() || sweeps && space.needs_sweep();
+        if !is_allowed || !self.chunks.get(&id).is_some_and(|chunks| has_work(&chunks.space)) {
             return Ok(Reply::Unchanged);
         }
         let space = &mut self.chunks_mut(id).ok_or(Refusal::NoSuchDrive(id))?.space;
         let max_mib = max_mib.max(space.zoned_size().map_or(0, |size| size.mib().into()));
         let taken = space.take_freed(max_mib.min(space.free_mib().div_ceil(FREE_DIVISOR)));
         if taken.is_empty() {
+            if sweeps {
+                space.sweep();
+            }
             space.age_freed();
             return Ok(Reply::Applied);
         }

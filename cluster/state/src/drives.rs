@@ -59,6 +59,13 @@ impl ClusterState {
             end_mib,
             registrants_max,
         } = new;
+        let mut space = DriveSpace::with_zones(start_mib, end_mib, zones);
+        // A drive that was removed and returns still holds its former chunks.
+        if self.map.supports(Feature::DeallocationSweep)
+            && self.map.drives.values().all(|drive| drive.uuid != uuid)
+        {
+            space.start_freed_record();
+        }
         self.keep_out_slower_class(class);
         self.will_change_drive(id);
         self.map.drives.insert(
@@ -89,7 +96,7 @@ impl ClusterState {
         self.chunks.insert(
             id,
             DriveChunks {
-                space: DriveSpace::with_zones(start_mib, end_mib, zones),
+                space,
                 quarantine: BTreeMap::new(),
                 last_serial: self.last_serial(),
                 write_mark: 0,

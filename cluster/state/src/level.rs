@@ -256,6 +256,8 @@ features! {
         Withdrawals,
         /// The whole cluster can be shut down.
         Shutdown,
+        /// Deallocation covers the space that was freed before it first ran on a drive.
+        DeallocationSweep,
     }
 }
 

@@ -51,11 +51,24 @@ fn drain(cluster: &mut Checked) -> Vec<u32> {
 
 /// Returns a cluster in which three chunks of 64 MiB and one of 8 MiB have just been freed on [`DRIVE`], and their MiB.
 fn freed() -> (Checked, Vec<u32>) {
+    let mut cluster = served(Level::SMALL_CLUSTERS);
+    assert_eq!(drain(&mut cluster), Vec::from_iter(2..65));
+    let mibs = free_chunks(&mut cluster);
+    (cluster, mibs)
+}
+
+/// Returns a cluster with one volume, which has reached `level` after its drives were added.
+fn served(level: Level) -> Checked {
     let mut cluster = Checked::cluster(2, 8192, geometry(1, 1));
-    cluster.state.map.level = Level::MAX;
+    cluster.state.map.level = level;
     let volume = cluster.volume("v");
     cluster.serve(volume, 1);
-    assert_eq!(drain(&mut cluster), Vec::from_iter(2..65));
+    cluster
+}
+
+/// Grants five bands and returns four of them. Returns the MiB that this has freed.
+fn free_chunks(cluster: &mut Checked) -> Vec<u32> {
+    let volume = weft_proto::id::VolumeId(1);
     let mut bands = Vec::new();
     let mut mibs = Vec::new();
     for size in [
@@ -74,7 +87,44 @@ fn freed() -> (Checked, Vec<u32>) {
     mibs.extend(65..65 + 200);
     let epoch = cluster.state.map.volumes[&volume].epoch;
     cluster.accept(Command::ReturnBands { volume, epoch, bands });
-    (cluster, mibs)
+    mibs
+}
+
+#[test]
+fn space_that_was_freed_before_the_first_deallocation_is_deallocated_once() {
+    for has_run_at_level_7 in [false, true] {
+        let mut cluster = served(Level::SMALL_CLUSTERS);
+        let volume = weft_proto::id::VolumeId(1);
+        let Reply::Bands(granted) = cluster.grant(volume, BandPurpose::Internal, ChunkSize::Mib64) else {
+            panic!("no band");
+        };
+        let epoch = cluster.state.map.volumes[&volume].epoch;
+        cluster.accept(Command::ReturnBands {
+            volume,
+            epoch,
+            bands: vec![granted[0].id],
+        });
+        if has_run_at_level_7 {
+            assert!(!drain(&mut cluster).contains(&65));
+        }
+        cluster.state.map.level = Level::MAX;
+        let mibs = drain(&mut cluster);
+        assert_eq!(mibs.len() as u64, cluster.state.chunks[&DRIVE].space.free_mib());
+        assert!(mibs.contains(&65) && drain(&mut cluster).is_empty());
+    }
+}
+
+#[test]
+fn a_new_drive_has_only_its_freed_space_deallocated() {
+    let mut cluster = served(Level::MAX);
+    cluster
+        .state
+        .chunks_mut(DRIVE)
+        .unwrap()
+        .space
+        .start_freed_record();
+    let mibs = free_chunks(&mut cluster);
+    assert_eq!(drain(&mut cluster), mibs);
 }
 
 #[test]

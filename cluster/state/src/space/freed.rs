@@ -8,6 +8,9 @@ use super::{Area, DriveSpace, SLAB_MIB};
 /// Chunks that one deallocation takes, at most. A Dataset Management command has as many ranges.
 const CHUNKS_MAX: usize = 256;
 
+/// Slabs that one step of a sweep adds to the record. The limit keeps the record of a large drive small.
+const SWEEP_SLABS: u32 = 4096;
+
 /// Freed space. Some of it may have been taken again since.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Freed {
@@ -15,9 +18,15 @@ pub(super) struct Freed {
     recent: Area,
     /// Before it.
     aged: Area,
+    /// The record is complete for the slabs below this index. The others may have been freed before the record began. Level 8.
+    #[serde(default, skip_serializing_if = "crate::map::is_default")]
+    swept: u32,
 }
 
 impl Freed {
+    /// The value of `swept` for a record that is complete, however the drive grows.
+    const ALL_SWEPT: u32 = u32::MAX;
+
     pub(super) fn add(&mut self, index: u32, bits: u64) {
         *self.recent.entry(index).or_default() |= bits;
     }
@@ -34,16 +43,44 @@ fn clear(area: &mut Area, index: u32, bits: u64) {
 impl DriveSpace {
     /// Whether [`Self::take_freed`] or [`Self::age_freed`] could change anything.
     pub(crate) fn may_have_freed(&self) -> bool {
-        self.freed.as_ref().is_none_or(|freed| *freed != Freed::default())
+        self.freed
+            .as_ref()
+            .is_none_or(|freed| !freed.recent.is_empty() || !freed.aged.is_empty())
     }
 
-    /// Lets [`Self::take_freed`] take what has been freed so far. The first call starts the record, with all space up to the
-    /// last slab in use: allocation is first fit, so little beyond it has ever been written.
+    /// Starts the record of a drive on which the cluster has never stored anything.
+    pub(crate) fn start_freed_record(&mut self) {
+        self.freed = Some(Freed {
+            swept: Freed::ALL_SWEPT,
+            ..Freed::default()
+        });
+    }
+
+    /// Whether the record may lack space that was freed before the record began.
+    pub(crate) fn needs_sweep(&self) -> bool {
+        self.freed
+            .as_ref()
+            .is_none_or(|freed| freed.swept != Freed::ALL_SWEPT)
+    }
+
+    /// Counts the next slabs that the record may lack as freed.
+    pub(crate) fn sweep(&mut self) {
+        let count = self.slab_count();
+        let freed = self.freed.get_or_insert_default();
+        let end = freed.swept.saturating_add(SWEEP_SLABS).min(count);
+        for index in freed.swept..end {
+            freed.add(index, u64::MAX);
+        }
+        freed.swept = if end == count { Freed::ALL_SWEPT } else { end };
+    }
+
+    /// Lets [`Self::take_freed`] take what has been freed so far. Below level 8, the first call starts the record, with all
+    /// space up to the last slab in use.
     pub(crate) fn age_freed(&mut self) {
         let end = self.slabs.last_key_value().map_or(0, |(last, _)| last + 1);
         let freed = self.freed.get_or_insert_with(|| Freed {
             recent: (0..end).map(|index| (index, u64::MAX)).collect(),
-            aged: Area::new(),
+            ..Freed::default()
         });
         for (index, bits) in std::mem::take(&mut freed.recent) {
             *freed.aged.entry(index).or_default() |= bits;

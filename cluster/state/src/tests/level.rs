@@ -269,6 +269,7 @@ fn each_feature_keeps_its_released_level() {
                 StallTimeout,
                 Withdrawals,
                 Shutdown,
+                DeallocationSweep,
             ],
         ),
     ];
