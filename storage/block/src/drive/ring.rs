@@ -46,6 +46,12 @@ const COMPLETION_ENTRIES: u32 = 4096;
 /// Submitting so many entries takes much longer than handing that over. A guess.
 const LARGE_ENTRIES: usize = 4;
 
+/// The limit on a thread's kernel workers: as good as none, since each drive's queue depth bounds its operations.
+///
+/// The default is four for each CPU. A drive in a reset holds a worker for each of its operations, and the flushes and split
+/// transfers of healthy drives would wait for those workers.
+const KERNEL_WORKERS_MAX: u32 = 1 << 16;
+
 /// See the module.
 pub(super) struct Ring {
     ring: RefCell<IoUring>,
@@ -110,6 +116,13 @@ impl Ring {
             return Ok(ring);
         }
         let ring = build()?;
+        // The second limit is for sockets, and 0 leaves it unchanged. Linux has this call from 5.15 on.
+        if let Err(error) = ring
+            .submitter()
+            .register_iowq_max_workers(&mut [KERNEL_WORKERS_MAX, 0])
+        {
+            tracing::warn!(%error, "cannot raise io_uring's limit of workers; a drive that hangs may stall the others");
+        }
         let ring = Rc::new(Self {
             buffers: Registered::with(&ring),
             ring: RefCell::new(ring),
@@ -129,6 +142,18 @@ impl Ring {
         });
         CURRENT.set(Rc::downgrade(&ring));
         Ok(ring)
+    }
+
+    /// Returns the kernel's limit on this thread's workers.
+    #[cfg(test)]
+    pub(super) fn kernel_workers_max(&self) -> u32 {
+        let mut limits = [0; 2];
+        self.ring
+            .borrow()
+            .submitter()
+            .register_iowq_max_workers(&mut limits)
+            .unwrap();
+        limits[0]
     }
 
     /// Takes an operation; gives the ticket back if the runtime is ending.
