@@ -22,6 +22,8 @@
 mod error;
 mod lock;
 mod lun;
+#[doc(hidden)]
+pub mod names;
 mod operation;
 mod port;
 mod probe;
@@ -31,6 +33,7 @@ mod shared;
 mod smart;
 mod sysfs;
 mod threads;
+mod users;
 mod within;
 mod zones;
 
@@ -46,7 +49,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use rustix::fs::FallocateFlags;
-use rustix::io::Errno;
 use tokio::sync::watch;
 use tokio::task::JoinError;
 use weft_buffer::{AlignedBuf, Bytes};
@@ -54,7 +56,7 @@ use weft_proto::media::Zones;
 use weft_proto::units::{Lba, LbaRange, MIB};
 
 pub use error::{DriveError, GoneReason, Health};
-pub use lun::Reserved;
+pub use lun::reservation::Reserved;
 pub use shared::{SharedDrive, WriteSignal};
 pub use sysfs::Stated;
 pub use within::open_directory_within;
@@ -63,10 +65,10 @@ use crate::metrics::{DriveMetrics, Op};
 use crate::reply::Answer;
 use crate::zoned::ZonedState;
 use crate::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
-use error::Asked;
-use operation::{Action, Operation, align_pieces};
+use error::{Asked, is_unsupported};
+use operation::{Action, Operation, PAGE_BYTES, align_pieces};
 use port::{Outcome, Port};
-use probe::DriveKind;
+use probe::{Access, DriveKind};
 use ring::Ring;
 use shared::Shared;
 
@@ -160,12 +162,30 @@ impl Drive {
         options: DriveOptions,
         directories: Option<&[PathBuf]>,
     ) -> Result<Self, DriveError> {
+        Self::open_for(Access::Exclusive, path, options, directories).await
+    }
+
+    /// Opens the device at `path` for reading only. It takes no lock, so it disturbs no other user of the device.
+    ///
+    /// # Errors
+    /// [`DriveError`].
+    #[doc(hidden)]
+    pub async fn open_read_only(path: &Path) -> Result<Self, DriveError> {
+        Self::open_for(Access::ReadOnly, path, DriveOptions::default(), None).await
+    }
+
+    async fn open_for(
+        access: Access,
+        path: &Path,
+        options: DriveOptions,
+        directories: Option<&[PathBuf]>,
+    ) -> Result<Self, DriveError> {
         let deadline = tokio::time::Instant::now() + options.lock_wait;
         let mut probed = loop {
             let probed = {
                 let (path, directories) = (path.to_owned(), directories.map(<[_]>::to_vec));
                 // The probe runs on another thread, so that a hung drive does not block this thread.
-                tokio::task::spawn_blocking(move || probe::open(&path, directories.as_deref()))
+                tokio::task::spawn_blocking(move || probe::open(&path, directories.as_deref(), access))
             };
             let failed = |panic: JoinError| DriveError::Open {
                 path: path.to_owned(),
@@ -265,6 +285,13 @@ impl Drive {
         blocks > info.blocks
     }
 
+    /// Returns why this process cannot use io_uring, if it cannot.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn io_uring_error() -> Option<std::io::Error> {
+        Ring::current().err()
+    }
+
     /// Returns the drive as a generic device. The device of a zoned drive has [its own rules](crate::zoned).
     #[must_use]
     pub fn device(&self) -> Device {
@@ -283,7 +310,8 @@ impl Inner {
         } else {
             1
         };
-        let (ring, metrics) = (ring(shared.options.engine), DriveMetrics::new(&shared.name));
+        let ring = ring(shared.options.engine);
+        let metrics = shared.access.register(|| DriveMetrics::new(&shared.name));
         Rc::new(Self {
             port: Port::new(ring, Arc::clone(&shared), align, metrics),
             file: Rc::new(Arc::clone(&shared.file)),
@@ -327,15 +355,7 @@ impl Inner {
     fn submit_write(&self, offset: u64, data: &[Bytes], durability: Durability) -> Answer<Outcome> {
         let bytes = data.iter().map(|segment| segment.len() as u64).sum();
         let durable = durability == Durability::Durable;
-        let pieces = if self.shared.direct {
-            align_pieces(
-                data,
-                self.shared.memory_align,
-                self.shared.info().block_bytes as usize,
-            )
-        } else {
-            align_pieces(data, 1, 1)
-        };
+        let pieces = align_pieces(data, if self.shared.direct { PAGE_BYTES } else { 1 });
         let action = Action::Write { pieces, durable };
         if offset >= self.shared.zoned.get().map_or(MIB, |state| state.data_start()) {
             self.shared.writes.set();
@@ -411,11 +431,6 @@ async fn watch_presence(drive: Weak<Inner>, interval: Duration) {
             return;
         }
     }
-}
-
-fn is_unsupported(error: &BlockError) -> bool {
-    let unsupported = [Errno::OPNOTSUPP, Errno::NOSYS, Errno::NOTTY];
-    matches!(error, BlockError::Os { errno } if unsupported.iter().any(|known| known.raw_os_error() == *errno))
 }
 
 /// Awaits an operation that returns no data.

@@ -77,6 +77,13 @@ pub enum ZoneAction {
 pub trait ZonedDevice: BlockDevice {
     /// Applies `action` to the zone of `length` bytes at byte `start`.
     fn manage(&self, action: ZoneAction, start: u64, length: u64) -> Io<()>;
+
+    /// Returns the longest write that reaches the device as one command. Before Linux 6.10, durable writes bypass the
+    /// scheduler's zone lock, so the parts of a longer write may arrive in any order.
+    #[doc(hidden)]
+    fn command_bytes_max(&self) -> u32 {
+        self.info().transfer_bytes_max
+    }
 }
 
 /// Why a zoned drive cannot be opened.

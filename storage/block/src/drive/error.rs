@@ -18,8 +18,8 @@ pub enum DriveError {
         /// As the kernel said.
         source: std::io::Error,
     },
-    /// Somebody else has the drive open: another agent, or (block devices) a file system.
-    #[error("{} is in use by another process (another agent, or a mounted file system)", path.display())]
+    /// Another process has locked the drive, or the kernel has claimed the block device.
+    #[error("{} is in use by another process (another agent, a virtual machine, or a mounted file system)", path.display())]
     Locked {
         /// As given.
         path: PathBuf,
@@ -119,6 +119,14 @@ pub(super) enum Asked {
     Discard,
 }
 
+/// The error numbers of a discard or a zeroing that the device has refused. SCSI's ILLEGAL REQUEST arrives as EREMOTEIO.
+const UNSUPPORTED: [Errno; 4] = [Errno::OPNOTSUPP, Errno::NOSYS, Errno::NOTTY, Errno::REMOTEIO];
+
+/// Whether `error`, of a discard or a zeroing, means that the device does not do that.
+pub(super) fn is_unsupported(error: &BlockError) -> bool {
+    matches!(error, BlockError::Os { errno } if UNSUPPORTED.iter().any(|known| known.raw_os_error() == *errno))
+}
+
 /// What an error number means for the caller, and for the drive.
 pub(super) fn interpret(errno: Errno, asked: Asked) -> (BlockError, Option<GoneReason>) {
     let number = errno.raw_os_error();
@@ -165,7 +173,8 @@ pub(super) fn interpret(errno: Errno, asked: Asked) -> (BlockError, Option<GoneR
 pub(super) fn interpret_for_lun(errno: Errno, asked: Asked) -> (BlockError, Option<GoneReason>) {
     let (error, gone) = interpret(errno, asked);
     let is_refused = matches!(error, BlockError::CapacityExceeded | BlockError::WriteProtected)
-        || matches!(errno, Errno::INVAL | Errno::OPNOTSUPP | Errno::NOTTY);
+        || matches!(errno, Errno::INVAL | Errno::OPNOTSUPP)
+        || asked == Asked::Discard && is_unsupported(&error);
     let is_harmless = is_refused || matches!(asked, Asked::Read { .. }) && errno != Errno::BADE;
     if gone.is_some() || is_harmless {
         return (error, gone);
@@ -195,6 +204,17 @@ mod tests {
             assert!(!is_gone(Errno::NOSPC, asked) && !is_gone(Errno::OPNOTSUPP, asked));
         }
         assert!(!is_gone(Errno::IO, read) && is_gone(Errno::BADE, read));
+    }
+
+    #[test]
+    fn a_discard_that_the_target_refuses_is_unsupported() {
+        let (error, gone) = interpret_for_lun(Errno::REMOTEIO, Asked::Discard);
+        assert!(is_unsupported(&error) && gone.is_none());
+        assert!(
+            interpret_for_lun(Errno::REMOTEIO, Asked::Write { durable: false })
+                .1
+                .is_some()
+        );
     }
 
     #[test]

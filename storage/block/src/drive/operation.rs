@@ -21,6 +21,12 @@ use crate::zoned::ZoneAction;
 /// IOV_MAX of Linux: the most segments of one system call.
 const SEGMENTS_MAX: usize = 1024;
 
+/// The unit of a direct write's memory: every buffer starts on a page, and all but the last end on one.
+///
+/// The kernel's `stx_dio_mem_align` is not enough. With a sector that crosses two pages, Linux 6.1 computes wrong protection
+/// information. An NVMe command cannot have a gap inside a page either, so each unaligned buffer would become a command.
+pub(super) const PAGE_BYTES: usize = 4096;
+
 /// `BLKDISCARD` (linux/fs.h): the operand is first byte and length, two 64-bit integers.
 const BLKDISCARD: Opcode = ioctl_opcode::none(0x12, 119);
 /// `BLKZEROOUT` (linux/fs.h), with the same operand.
@@ -251,24 +257,22 @@ fn length(len: usize) -> u32 {
     u32::try_from(len).expect("a transfer is at most TRANSFER_BYTES_MAX")
 }
 
-/// Cuts a write into pieces that direct I/O takes: memory aligned to `memory_align`, lengths whole blocks of
-/// `block_bytes`. What is so already is used in place; the rest is copied, once.
-pub(super) fn align_pieces(data: &[Bytes], memory_align: usize, block_bytes: usize) -> List<Bytes> {
+/// Cuts a write into buffers whose addresses and lengths are multiples of `unit`; the last may be shorter. Memory that fits is
+/// used in place, and the rest is copied once.
+pub(super) fn align_pieces(data: &[Bytes], unit: usize) -> List<Bytes> {
     let mut pieces = List::with_capacity(data.len().min(8));
     let mut gathered = List::new();
     let mut gathered_len = 0;
     for mut segment in data.iter().cloned() {
         // The rest of a block that an earlier segment began.
-        let missing = (block_bytes - gathered_len % block_bytes) % block_bytes;
+        let missing = (unit - gathered_len % unit) % unit;
         if missing > 0 && !segment.is_empty() {
             let part = segment.split_to(missing.min(segment.len()));
             gathered_len += part.len();
             gathered.push(part);
         }
-        if gathered_len.is_multiple_of(block_bytes)
-            && (segment.as_ptr() as usize).is_multiple_of(memory_align)
-        {
-            let whole = segment.len() - segment.len() % block_bytes;
+        if gathered_len.is_multiple_of(unit) && (segment.as_ptr() as usize).is_multiple_of(unit) {
+            let whole = segment.len() - segment.len() % unit;
             if whole > 0 {
                 copy_gathered(&mut gathered, &mut pieces);
                 gathered_len = 0;
@@ -297,7 +301,7 @@ mod tests {
 
     /// The pieces of a write: the caller's memory, or copies.
     fn shape(data: Vec<Bytes>) -> Vec<(&'static str, usize)> {
-        let pieces = align_pieces(&data, 4096, 4096);
+        let pieces = align_pieces(&data, PAGE_BYTES);
         let is_lent = |piece: &Bytes| {
             data.iter()
                 .any(|segment| segment.as_ptr_range().contains(&piece.as_ptr()))
@@ -320,6 +324,12 @@ mod tests {
     fn aligned_blocks_are_lent_and_the_rest_is_copied_once() {
         assert_eq!(shape(vec![aligned(8192)]), [("lent", 8192)]);
         assert_eq!(shape(vec![odd(8192)]), [("copied", 8192)]);
+        // Sectors of 512 bytes leave no gap inside a page either.
+        assert_eq!(shape(vec![aligned(8704).slice(512..)]), [("copied", 8192)]);
+        assert_eq!(
+            shape(vec![aligned(4608), aligned(512)]),
+            [("lent", 4096), ("copied", 1024)]
+        );
         let mixed = vec![
             odd(100),
             odd(3996),
@@ -346,14 +356,14 @@ mod tests {
             let data = (0..source.len())
                 .step_by(step)
                 .map(|at| source.slice(at..(at + step).min(source.len())));
-            let pieces = align_pieces(&Vec::from_iter(data), 512, 4096);
+            let pieces = align_pieces(&Vec::from_iter(data), PAGE_BYTES);
             let joined: Vec<u8> = pieces.iter().flat_map(|piece| piece.to_vec()).collect();
             assert!(source == joined, "step {step}");
             assert!(pieces.iter().all(|piece| piece.len().is_multiple_of(4096)));
             assert!(
                 pieces
                     .iter()
-                    .all(|piece| (piece.as_ptr() as usize).is_multiple_of(512))
+                    .all(|piece| (piece.as_ptr() as usize).is_multiple_of(4096))
             );
         }
     }

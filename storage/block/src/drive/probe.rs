@@ -13,29 +13,46 @@ use weft_buffer::AlignedBuf;
 use super::error::DriveError;
 use super::lock;
 use super::lun::Lun;
-use super::sysfs::{Stated, device_directory, disk_directory, queue_attribute};
+use super::sysfs::{Stated, command_bytes_max, device_directory, disk_directory, queue_attribute};
 use super::within::open_directory_within;
 
 /// Logical block of a file: the fabric's own block, and the page of every file system.
 const FILE_BLOCK_BYTES: u32 = 4096;
 
-/// Alignment of memory where the kernel does not tell (before Linux 6.1). A page is always enough.
-const MEMORY_ALIGN_DEFAULT: usize = 4096;
-
 /// `BLKGETSIZE64` (linux/fs.h): the operand is a 64-bit integer, though the number is made with the size of `size_t`.
 const BLKGETSIZE64: Opcode = ioctl_opcode::read::<usize>(0x12, 114);
+
+/// What a drive is opened for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Access {
+    /// Reading and writing, under the drive's lock.
+    Exclusive,
+    /// Reading, beside any other user. The drive has no metrics.
+    ReadOnly,
+}
+
+impl Access {
+    /// Runs `register`, which looks up the handles of a drive's metrics.
+    pub(super) fn register<T>(self, register: impl FnOnce() -> T) -> T {
+        match self {
+            Self::Exclusive => register(),
+            Self::ReadOnly => metrics::with_local_recorder(&metrics::NoopRecorder, register),
+        }
+    }
+}
 
 /// What was opened. The lock is held as long as `file` is open.
 #[derive(Debug)]
 pub(super) struct Probed {
     pub(super) file: OwnedFd,
+    pub(super) access: Access,
     pub(super) kind: DriveKind,
     pub(super) block_bytes: u32,
     pub(super) blocks: u64,
     /// Whether I/O passes the page cache.
     pub(super) direct: bool,
-    /// Of the memory that direct I/O uses.
-    pub(super) memory_align: usize,
+    /// The longest write that the kernel passes on as one command.
+    pub(super) command_bytes_max: u32,
     pub(super) volatile_write_cache: bool,
     pub(super) stated: Stated,
     pub(super) lun: Option<Lun>,
@@ -50,7 +67,11 @@ pub(super) enum DriveKind {
 }
 
 /// Returns `None` if another process holds the lock. If `directories` are given, a file has to lie under one of them.
-pub(super) fn open(path: &Path, directories: Option<&[PathBuf]>) -> Result<Option<Probed>, DriveError> {
+pub(super) fn open(
+    path: &Path,
+    directories: Option<&[PathBuf]>,
+    access: Access,
+) -> Result<Option<Probed>, DriveError> {
     let refused = |source: io::Error| DriveError::Open {
         path: path.to_owned(),
         source,
@@ -65,10 +86,12 @@ pub(super) fn open(path: &Path, directories: Option<&[PathBuf]>) -> Result<Optio
             });
         }
     };
-    let mut flags = OFlags::RDWR | OFlags::CLOEXEC;
-    if kind == DriveKind::BlockDevice {
-        flags |= OFlags::EXCL;
-    }
+    let flags = OFlags::CLOEXEC
+        | match (access, kind) {
+            (Access::ReadOnly, _) => OFlags::RDONLY,
+            (Access::Exclusive, DriveKind::File) => OFlags::RDWR,
+            (Access::Exclusive, DriveKind::BlockDevice) => OFlags::RDWR | OFlags::EXCL,
+        };
     let confined = directories.filter(|_| kind == DriveKind::File);
     let confined = confined.map(|directories| confine(path, directories));
     let confined = confined.transpose().map_err(refused)?;
@@ -85,7 +108,7 @@ pub(super) fn open(path: &Path, directories: Option<&[PathBuf]>) -> Result<Optio
         Err(Errno::BUSY) if kind == DriveKind::BlockDevice => return Ok(None),
         Err(errno) => return Err(failed(errno)),
     };
-    if kind == DriveKind::File && !lock::try_lock(&file).map_err(failed)? {
+    if access == Access::Exclusive && !lock::try_lock(&file, kind).map_err(failed)? {
         return Ok(None);
     }
     // Again, on what was opened: the path may lead elsewhere by now.
@@ -115,7 +138,11 @@ pub(super) fn open(path: &Path, directories: Option<&[PathBuf]>) -> Result<Optio
             block_bytes,
         });
     }
-    let queue = |attribute| match kind {
+    let lun = match kind {
+        DriveKind::File => None,
+        DriveKind::BlockDevice => Lun::find(&device_directory(stat.st_rdev)).map_err(refused)?,
+    };
+    let queue = |attribute: &str| match kind {
         DriveKind::File => None,
         DriveKind::BlockDevice => queue_attribute(&disk_directory(stat.st_rdev), attribute),
     };
@@ -128,18 +155,12 @@ pub(super) fn open(path: &Path, directories: Option<&[PathBuf]>) -> Result<Optio
             path: path.to_owned(),
         });
     }
-    let mut memory_align = 1;
-    if direct {
-        match direct_alignment(&file, kind, block_bytes) {
-            Some(align) => memory_align = align,
-            None => {
-                direct = false;
-                let buffered = rustix::fs::fcntl_getfl(&file).map_err(failed)? - OFlags::DIRECT;
-                rustix::fs::fcntl_setfl(&file, buffered).map_err(failed)?;
-            }
-        }
+    if direct && !takes_direct_io(&file, kind, block_bytes) {
+        direct = false;
+        let buffered = rustix::fs::fcntl_getfl(&file).map_err(failed)? - OFlags::DIRECT;
+        rustix::fs::fcntl_setfl(&file, buffered).map_err(failed)?;
     }
-    if !direct {
+    if !direct && access == Access::Exclusive {
         tracing::warn!(
             drive = %path.display(),
             "the file system does not support direct I/O; this drive uses the page cache"
@@ -149,16 +170,15 @@ pub(super) fn open(path: &Path, directories: Option<&[PathBuf]>) -> Result<Optio
     let volatile_write_cache = queue("write_cache").as_deref() != Some("write through");
     Ok(Some(Probed {
         file,
+        access,
         kind,
         block_bytes,
         blocks,
         direct,
-        memory_align,
+        command_bytes_max: command_bytes_max(queue),
         volatile_write_cache,
         zones,
-        lun: (kind == DriveKind::BlockDevice)
-            .then(|| Lun::find(&device_directory(stat.st_rdev)))
-            .flatten(),
+        lun,
         stated: match kind {
             DriveKind::File => Stated::default(),
             DriveKind::BlockDevice => Stated::read(&disk_directory(stat.st_rdev)),
@@ -193,28 +213,20 @@ pub(super) fn device_bytes(device: &OwnedFd) -> Result<u64, Errno> {
     unsafe { ioctl(device, Getter::<BLKGETSIZE64, u64>::new()) }
 }
 
-/// Alignment of memory for direct I/O in blocks of `block_bytes`; `None` where that does not work.
-fn direct_alignment(file: &OwnedFd, kind: DriveKind, block_bytes: u32) -> Option<usize> {
-    let mut memory_align = MEMORY_ALIGN_DEFAULT;
+/// Whether direct I/O works in blocks of `block_bytes`.
+fn takes_direct_io(file: &OwnedFd, kind: DriveKind, block_bytes: u32) -> bool {
+    // A block device takes its own blocks, and may hang.
+    if kind == DriveKind::BlockDevice {
+        return true;
+    }
     let told = rustix::fs::statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN);
     if let Ok(told) = told
         && told.stx_mask & StatxFlags::DIOALIGN.bits() != 0
+        && (told.stx_dio_offset_align == 0 || !block_bytes.is_multiple_of(told.stx_dio_offset_align))
     {
-        let offset_align = told.stx_dio_offset_align;
-        if offset_align == 0 || !block_bytes.is_multiple_of(offset_align) {
-            return None;
-        }
-        memory_align = usize::try_from(told.stx_dio_mem_align).ok()?.max(1);
+        return false;
     }
-    // A block device takes its own blocks, and may be one that hangs.
-    if kind == DriveKind::BlockDevice {
-        return Some(memory_align);
-    }
-    // Some file systems take the flag and refuse the I/O.
+    // Some file systems take the flag and refuse the I/O. Other errors are left to the first real operation.
     let mut trial = AlignedBuf::new(block_bytes as usize);
-    match rustix::io::pread(file, &mut trial[..], 0) {
-        Err(Errno::INVAL) => None,
-        // Any other trouble is not about alignment, and the first real operation will tell.
-        _ => Some(memory_align),
-    }
+    rustix::io::pread(file, &mut trial[..], 0) != Err(Errno::INVAL)
 }

@@ -10,7 +10,7 @@ use metrics::Gauge;
 use tokio::sync::{Notify, watch};
 
 use super::error::{GoneReason, Health};
-use super::probe::{DriveKind, Probed};
+use super::probe::{Access, DriveKind, Probed};
 use super::{Drive, DriveOptions, Inner, TRANSFER_BYTES_MAX};
 use crate::DeviceInfo;
 
@@ -26,7 +26,8 @@ pub(super) struct Shared {
     pub(super) file: Arc<OwnedFd>,
     pub(super) kind: DriveKind,
     pub(super) direct: bool,
-    pub(super) memory_align: usize,
+    pub(super) access: Access,
+    pub(super) command_bytes_max: u32,
     pub(super) block_bytes: u32,
     pub(super) blocks: AtomicU64,
     pub(super) volatile_write_cache: bool,
@@ -54,14 +55,15 @@ impl Shared {
     pub(super) fn new(path: PathBuf, probed: Probed, options: DriveOptions) -> Arc<Self> {
         let name = options.name.clone().unwrap_or_else(|| path.display().to_string());
         Arc::new(Self {
-            gone_metric: crate::metrics::opened(&name),
+            gone_metric: probed.access.register(|| crate::metrics::opened(&name)),
             path,
             name,
             options,
             file: Arc::new(probed.file),
             kind: probed.kind,
             direct: probed.direct,
-            memory_align: probed.memory_align,
+            access: probed.access,
+            command_bytes_max: probed.command_bytes_max,
             block_bytes: probed.block_bytes,
             blocks: AtomicU64::new(probed.blocks),
             volatile_write_cache: probed.volatile_write_cache,

@@ -4,6 +4,9 @@ use std::path::{Path, PathBuf};
 
 use weft_proto::media::IndirectionUnit;
 
+use super::TRANSFER_BYTES_MAX;
+use super::operation::PAGE_BYTES;
+
 /// What a drive states of its medium. A file states nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -43,15 +46,21 @@ fn always_claims_rotation(directory: &Path) -> bool {
         return false;
     };
     let name = directory.file_name().unwrap_or_default().to_string_lossy();
-    let lower = std::fs::read_dir(directory.join("slaves"))
-        .into_iter()
-        .flatten()
-        .flatten();
-    let mut lower = lower.map(|entry| whole_disk(entry.path())).peekable();
+    let mut lower = entries(directory.join("slaves")).map(whole_disk).peekable();
     ["vd", "xvd", "loop", "nbd", "drbd"]
         .iter()
         .any(|prefix| name.starts_with(prefix))
         || lower.peek().is_some() && lower.all(|disk| always_claims_rotation(&disk))
+}
+
+/// Returns the longest write that the kernel does not split, whichever pages hold its data. `queue` reads an attribute of the
+/// disk's queue.
+pub(super) fn command_bytes_max(queue: impl Fn(&str) -> Option<String>) -> u32 {
+    let page = PAGE_BYTES as u32;
+    let limit = |name, unit: u32| Some(queue(name)?.parse::<u32>().ok()?.saturating_mul(unit));
+    let limits = [limit("max_sectors_kb", 1024), limit("max_segments", page)];
+    let bytes = limits.into_iter().flatten().fold(TRANSFER_BYTES_MAX, u32::min);
+    (bytes / page * page).max(page)
 }
 
 /// Returns the directory of the block device with this number.
@@ -75,6 +84,15 @@ pub(super) fn whole_disk(device: PathBuf) -> PathBuf {
     }
 }
 
+/// Returns the paths in a directory; none if the directory cannot be read.
+pub(super) fn entries(directory: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
+    std::fs::read_dir(directory)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path())
+}
+
 /// Returns an attribute of a disk's queue, if it has that.
 pub(super) fn queue_attribute(disk: &Path, name: &str) -> Option<String> {
     let value = std::fs::read_to_string(disk.join("queue").join(name)).ok()?;
@@ -96,6 +114,20 @@ mod tests {
             std::fs::write(queue.join(name), format!("{value}\n")).unwrap();
         }
         root.join(name)
+    }
+
+    #[test]
+    fn a_command_is_limited_by_its_length_and_by_its_segments() {
+        for (kib, segments, bytes) in [
+            (128, 33, 128 << 10),
+            (1280, 128, 512 << 10),
+            (4096, 1024, 1 << 20),
+            (127, 64, 124 << 10),
+        ] {
+            let queue = |name: &str| Some(if name == "max_segments" { segments } else { kib }.to_string());
+            assert_eq!(command_bytes_max(queue), bytes);
+        }
+        assert_eq!(command_bytes_max(|_| None), TRANSFER_BYTES_MAX);
     }
 
     #[test]

@@ -98,7 +98,7 @@ fn a_file_keeps_the_contract_through_the_page_cache() {
             count.set(count.get() + 1);
             let path = folder.path().join(format!("drive{}-{engine:?}", count.get()));
             create_file(&path, 16 * MIB).unwrap();
-            let mut probed = probe::open(&path, None).unwrap().unwrap();
+            let mut probed = probe::open(&path, None, Access::Exclusive).unwrap().unwrap();
             rustix::fs::fcntl_setfl(&probed.file, rustix::fs::OFlags::empty()).unwrap();
             probed.direct = false;
             let options = DriveOptions {
@@ -285,7 +285,7 @@ fn a_failed_durable_write_or_flush_poisons_the_drive() {
             let drive = open(&path, Engine::Auto).await;
             let file = OwnedFd::from(std::fs::File::open(&path).unwrap());
             let action = Action::Write {
-                pieces: align_pieces(&block(1), 4096, 4096),
+                pieces: align_pieces(&block(1), 4096),
                 durable,
             };
             let operation = Operation::new(Rc::new(file), 0, action);
@@ -415,7 +415,7 @@ fn a_drive_that_hangs_takes_no_thread_from_another() {
         let stuck: Vec<_> = (0..16 + 2 * threads::WORKERS)
             .map(|_| {
                 let action = Action::Write {
-                    pieces: align_pieces(&block(1), 4096, 4096),
+                    pieces: align_pieces(&block(1), 4096),
                     durable: false,
                 };
                 let operation = Operation::new(pipe.clone(), anywhere, action);
@@ -430,6 +430,39 @@ fn a_drive_that_hangs_takes_no_thread_from_another() {
             !join_all(stuck).await.contains(&Err(BlockError::Unknown)),
             "all are answered"
         );
+    });
+}
+
+#[test]
+#[ignore = "needs io_uring"]
+fn a_drive_that_hangs_takes_no_kernel_worker_from_another() {
+    run(async {
+        let folder = folder();
+        let path = folder.path().join("drive");
+        create_file(&path, 16 * MIB).unwrap();
+        let drive = open(&path, Engine::Auto).await;
+        assert_uses_io_uring(&drive);
+        drive.flush().await.unwrap();
+        // Only a guest can hang a real device. Its test `frozen-queue` does so.
+        let limit = Ring::current().unwrap().kernel_workers_max();
+        assert!(
+            limit as usize >= 12 * DriveOptions::default().queue_depth,
+            "{limit}"
+        );
+    });
+}
+
+#[test]
+fn a_read_only_drive_takes_no_lock_and_writes_nothing() {
+    run(async {
+        let folder = folder();
+        let path = folder.path().join("drive");
+        create_file(&path, 16 * MIB).unwrap();
+        let reader = Drive::open_read_only(&path).await.unwrap();
+        let owner = open(&path, Engine::Auto).await;
+        owner.write(Lba(0), &block(1), Durability::Durable).await.unwrap();
+        assert!(reader.write(Lba(0), &block(2), Durability::Cached).await.is_err());
+        assert_eq!(reader.read(range(0, 1)).await.unwrap()[0], 1);
     });
 }
 
@@ -569,7 +602,7 @@ fn any_failed_write_costs_a_write_through_drive() {
                 // Writes to it fail.
                 file: std::fs::File::open(&path).unwrap().into(),
                 volatile_write_cache,
-                ..probe::open(&path, None).unwrap().unwrap()
+                ..probe::open(&path, None, Access::Exclusive).unwrap().unwrap()
             };
             let drive = Drive(Inner::start(Shared::new(
                 path.clone(),

@@ -123,6 +123,10 @@ pub(super) fn manage(file: BorrowedFd<'_>, action: ZoneAction, offset: u64, byte
 }
 
 impl ZonedDevice for Drive {
+    fn command_bytes_max(&self) -> u32 {
+        self.0.shared.command_bytes_max
+    }
+
     fn manage(&self, action: ZoneAction, start: u64, bytes: u64) -> Io<()> {
         let freed = if action == ZoneAction::Reset { bytes } else { 0 };
         match self.0.port.check() {

@@ -111,6 +111,10 @@ impl BlockDevice for Model {
         assert_eq!(durability, Durability::Durable);
         let count = self.info().check_write(start, data).unwrap().count;
         let data = Bytes::from(data.concat());
+        assert!(
+            data.len() <= self.command_bytes_max() as usize,
+            "the kernel would split the write"
+        );
         self.execute(move |this, is_torn| {
             let index = this.index_of(start.0 * BLOCK);
             let mut zones = this.0.zones.borrow_mut();
@@ -163,6 +167,10 @@ impl BlockDevice for Model {
 }
 
 impl ZonedDevice for Model {
+    fn command_bytes_max(&self) -> u32 {
+        128 << 10
+    }
+
     fn manage(&self, action: ZoneAction, start: u64, length: u64) -> Io<()> {
         self.execute(move |this, is_torn| {
             let index = this.index_of(start);

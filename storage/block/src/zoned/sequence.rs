@@ -112,7 +112,7 @@ impl Sequences<'_> {
         for extent in self.layout.extents(turn.sequence, offset, total) {
             self.open(turn, extent.zone).await?;
             for (at, bytes) in cut(extent.offset..extent.offset + extent.bytes, |_| {
-                info.transfer_bytes_max.into()
+                self.raw.command_bytes_max().into()
             }) {
                 let start = Lba((self.layout.zones[extent.zone].start + at) / u64::from(info.block_bytes));
                 self.raw
