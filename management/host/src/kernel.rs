@@ -202,6 +202,9 @@ impl Access {
         let opened = fabrics.and_then(|mut file| file.write_all(options.as_bytes()));
         let needs = if self.tls_key.is_some() {
             " with TLS, which needs tlshd"
+        } else if self.dhchap_secret.is_some() {
+            // Linux 6.1 takes the option even if it was built without the feature.
+            " with DH-HMAC-CHAP, which some kernels lack, such as Debian 12's"
         } else {
             ""
         };
