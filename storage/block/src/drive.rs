@@ -48,7 +48,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use rustix::fs::FallocateFlags;
+use rustix::fs::{AtFlags, FallocateFlags, Statx, StatxFlags};
 use tokio::sync::watch;
 use tokio::task::JoinError;
 use weft_buffer::{AlignedBuf, Bytes};
@@ -235,6 +235,13 @@ impl Drive {
         &self.0.shared.path
     }
 
+    /// Returns which file or device the drive is, whatever its path leads to now.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn identity(&self) -> names::Identity {
+        self.0.shared.identity
+    }
+
     /// Whether I/O bypasses the page cache.
     #[must_use]
     pub fn is_direct(&self) -> bool {
@@ -321,7 +328,7 @@ impl Inner {
 
     /// Marks the drive as gone if its file was deleted, or if it has shrunk.
     fn check_presence(&self) {
-        let is_unlinked = || rustix::fs::fstat(&self.shared.file).is_ok_and(|stat| stat.st_nlink == 0);
+        let is_unlinked = || self.cached_status().is_some_and(|status| status.stx_nlink == 0);
         if self.shared.kind == DriveKind::File && is_unlinked() {
             return self.shared.condemn(GoneReason::Unlinked);
         }
@@ -332,9 +339,22 @@ impl Inner {
         }
     }
 
+    /// Returns the kernel's copy of the file's status. A plain `fstat` would wait for the server of a network file system, and
+    /// stop all drives of this thread if that server hangs.
+    fn cached_status(&self) -> Option<Statx> {
+        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+        rustix::fs::statx(
+            &self.shared.file,
+            c"",
+            flags,
+            StatxFlags::NLINK | StatxFlags::SIZE,
+        )
+        .ok()
+    }
+
     fn present_bytes(&self) -> Option<u64> {
         match self.shared.kind {
-            DriveKind::File => u64::try_from(rustix::fs::fstat(&self.shared.file).ok()?.st_size).ok(),
+            DriveKind::File => Some(self.cached_status()?.stx_size),
             DriveKind::BlockDevice => probe::device_bytes(&self.shared.file).ok(),
         }
     }
@@ -425,7 +445,7 @@ async fn watch_presence(drive: Weak<Inner>, interval: Duration) {
         let Some(drive) = drive.upgrade() else {
             return;
         };
-        // These system calls never wait for a disk: a device's size is read without a lock, and a file's inode is in memory.
+        // These system calls never wait for a disk: a device's size is read without a lock, and a file's status is cached.
         drive.check_presence();
         if drive.port.check().is_err() {
             return;

@@ -3,6 +3,8 @@
 use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{FileType, Stat};
+
 use super::sysfs::{entries, whole_disk};
 
 /// The kernel gives these names in the order in which it finds or creates devices.
@@ -72,6 +74,39 @@ fn rank(name: &str) -> Option<(u8, Reverse<usize>)> {
     };
     // The longest link also names the NVMe namespace. All namespaces of a controller compete for the shorter link.
     Some((class, Reverse(name.len())))
+}
+
+/// What all names of one file or block device have in common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Identity {
+    /// A block device, by its number.
+    Device(u64),
+    /// Any other file.
+    File {
+        /// The number of its file system.
+        device: u64,
+        /// Its number in that file system.
+        inode: u64,
+    },
+}
+
+impl Identity {
+    pub(super) fn of(found: &Stat) -> Self {
+        if FileType::from_raw_mode(found.st_mode) == FileType::BlockDevice {
+            Self::Device(found.st_rdev)
+        } else {
+            Self::File {
+                device: found.st_dev,
+                inode: found.st_ino,
+            }
+        }
+    }
+
+    /// Returns what `path` leads to. It blocks while the path's file system hangs.
+    #[must_use]
+    pub fn at(path: &Path) -> Option<Self> {
+        rustix::fs::stat(path).ok().as_ref().map(Self::of)
+    }
 }
 
 /// Returns the node under `/dev` of the block device whose directory in sysfs is `directory`.

@@ -13,6 +13,7 @@ use weft_buffer::AlignedBuf;
 use super::error::DriveError;
 use super::lock;
 use super::lun::Lun;
+use super::names::Identity;
 use super::sysfs::{Stated, command_bytes_max, device_directory, disk_directory, queue_attribute};
 use super::within::open_directory_within;
 
@@ -45,6 +46,7 @@ impl Access {
 #[derive(Debug)]
 pub(super) struct Probed {
     pub(super) file: OwnedFd,
+    pub(super) identity: Identity,
     pub(super) access: Access,
     pub(super) kind: DriveKind,
     pub(super) block_bytes: u32,
@@ -170,6 +172,7 @@ pub(super) fn open(
     let volatile_write_cache = queue("write_cache").as_deref() != Some("write through");
     Ok(Some(Probed {
         file,
+        identity: Identity::of(&stat),
         access,
         kind,
         block_bytes,
