@@ -22,7 +22,7 @@
  * @typedef {{name: string, state: string, flags: string[], node: string | null, external: {domain: string} | null,
  *   size_bytes: number, allocated_bytes: number, errors: number, class: string, indirection_unit_bytes: number,
  *   zones: {zone_bytes: number, open_max: number, unused_bytes: number} | null,
- *   written_bytes_per_day: number | null}} Drive
+ *   written_bytes_per_day: number | null, device: string | null}} Drive
  * @typedef {{servers: number, drives: number}} Failures
  * @typedef {Failures & {racks: number}} Strength
  * @typedef {{cause: string, state: string, at_risk: boolean, remaining_bytes: number, message: string, action: string}} Gap

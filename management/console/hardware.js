@@ -107,6 +107,7 @@ export async function drivePage({ caller, name }) {
       mayAdminister(caller) && drainButton("drive", drive.name, isLeaving)),
     card("Drive", facts([
       ["Node", drive.node && link("node", drive.node)],
+      ["Device", drive.device],
       ["External target", drive.external?.domain],
       ["Allocated", `${bytes(drive.allocated_bytes)} of ${bytes(drive.size_bytes)}`],
       ["Class", `${drive.class}, with an indirection unit of ${bytes(drive.indirection_unit_bytes)}`],

@@ -140,6 +140,10 @@ pub struct Status {
     /// The bytes that each drive is written in a day, as far as agents report it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub written_per_day: BTreeMap<DriveId, u64>,
+    /// The path of each local drive on its server, as far as agents report it.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub devices: BTreeMap<DriveId, String>,
     /// The members that do not work, each with the reason. A leader of an older release names none.
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -187,6 +191,7 @@ impl Status {
             hosts_active: false,
             time: None,
             written_per_day: Default::default(),
+            devices: Default::default(),
             impaired_members: BTreeMap::new(),
         }
     }

@@ -207,6 +207,10 @@ pub struct DriveObservations {
     /// The bytes written to each local drive per day.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub written_per_day: BTreeMap<DriveId, u64>,
+    /// The path of each local drive in service.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub devices: BTreeMap<DriveId, String>,
 }
 
 /// A device that an agent has opened and refuses to use.

@@ -114,6 +114,8 @@ pub struct DriveInfo {
     /// Bytes written to the drive per day: the mean over the last 24 hours, or over the time since the drive's agent
     /// started. `None` in the agent's first minute, and for an external drive.
     pub written_bytes_per_day: Option<u64>,
+    /// The drive's present path on its server. `None` for a drive that is not in service, and for an external drive.
+    pub device: Option<String>,
     /// The pools that may place data on the drive.
     pub pools: Vec<String>,
     /// The name of the drive's node; `None` for an external drive.
@@ -196,6 +198,7 @@ impl DriveInfo {
                 unused_bytes: zones.unused_bytes,
             }),
             written_bytes_per_day: status.written_per_day.get(&drive.id).copied(),
+            device: status.devices.get(&drive.id).cloned(),
             pools: map
                 .pools
                 .values()

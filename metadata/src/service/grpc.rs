@@ -370,7 +370,12 @@ impl ClientService {
             impaired_members: impaired
                 .map(|(node, impairment)| (node, impairment.to_string()))
                 .collect(),
-            written_per_day: self.reports.written_per_day(tokio::time::Instant::now()),
+            written_per_day: self
+                .reports
+                .of_drives(tokio::time::Instant::now(), |drives| &drives.written_per_day),
+            devices: self
+                .reports
+                .of_drives(tokio::time::Instant::now(), |drives| &drives.devices),
             ..Status::of(state)
         }
     }

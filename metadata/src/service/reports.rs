@@ -89,14 +89,18 @@ impl ReportStore {
             .any(|(at, report)| report.hosts_active && now.saturating_duration_since(*at) <= REPORT_LIFETIME)
     }
 
-    /// Returns what fresh reports say of the daily writes to drives.
-    pub(super) fn written_per_day(&self, now: Instant) -> BTreeMap<weft_proto::id::DriveId, u64> {
+    /// Returns one `fact` that fresh reports state about local drives.
+    pub(super) fn of_drives<T: Clone>(
+        &self,
+        now: Instant,
+        fact: fn(&weft_state::report::DriveObservations) -> &BTreeMap<weft_proto::id::DriveId, T>,
+    ) -> BTreeMap<weft_proto::id::DriveId, T> {
         let reports = self.lock();
         let fresh = reports
             .values()
             .filter(|(at, _)| now.saturating_duration_since(*at) <= REPORT_LIFETIME);
         fresh
-            .flat_map(|(_, report)| report.drives.written_per_day.clone())
+            .flat_map(|(_, report)| fact(&report.drives).clone())
             .collect()
     }
 

@@ -270,6 +270,10 @@ fn details_text(details: &DriveDetails) -> String {
             vec!["state".into(), state_text(details.status, &details.flags)],
             vec!["errors".into(), drive.errors.to_string()],
             vec!["domain".into(), details.domain.clone()],
+            vec![
+                "device".into(),
+                super::output::or_dash(details.info.device.as_deref().map(weft_proto::nqn::escape)),
+            ],
             vec!["class".into(), drive.media().class.to_string()],
             vec!["indirection unit".into(), drive.indirection_unit.to_string()],
             vec!["size".into(), format_bytes(drive.capacity_mib() << 20)],
