@@ -13,6 +13,12 @@ const SHORT: &[u8; 8] = b"WEFTPING";
 const LONG: &[u8; 8] = b"WEFTLONG";
 /// More than one jumbo frame, and less than TCP's initial window of standard frames.
 const LONG_BYTES: usize = 10_000;
+const BULK: &[u8; 8] = b"WEFTBULK";
+/// The length of a probe that measures bandwidth: a quarter of a second at 1 Gb/s.
+#[doc(hidden)]
+pub const BULK_BYTES: usize = 32 << 20;
+/// The bytes of a probe that are read or written at a time.
+const BUFFER_BYTES: usize = 256 << 10;
 const ANSWER: u8 = b'W';
 
 /// Sends a probe, and waits for its answer.
@@ -25,10 +31,25 @@ pub async fn send(socket: &mut TcpStream, is_long: bool) -> io::Result<()> {
     } else {
         (SHORT, SHORT.len())
     };
-    let mut probe = marker.to_vec();
-    probe.resize(bytes, 0);
+    send_padded(socket, marker, bytes).await
+}
+
+/// Sends a probe of [`BULK_BYTES`], and waits for its answer.
+///
+/// # Errors
+/// As [`send`].
+#[doc(hidden)]
+pub async fn send_bulk(socket: &mut TcpStream) -> io::Result<()> {
+    send_padded(socket, BULK, BULK_BYTES).await
+}
+
+async fn send_padded(socket: &mut TcpStream, marker: &[u8; 8], bytes: usize) -> io::Result<()> {
+    let mut buffer = vec![0; bytes.min(BUFFER_BYTES)];
+    buffer[..marker.len()].copy_from_slice(marker);
     socket.set_nodelay(true)?;
-    socket.write_all(&probe).await?;
+    for _ in 0..bytes / buffer.len() {
+        socket.write_all(&buffer).await?;
+    }
     match socket.read_u8().await? {
         ANSWER => Ok(()),
         _ => Err(io::ErrorKind::InvalidData.into()),
@@ -45,9 +66,15 @@ pub async fn answer(socket: &mut TcpStream) -> io::Result<bool> {
     let bytes = match &marker {
         SHORT => SHORT.len(),
         LONG => LONG_BYTES,
+        BULK => BULK_BYTES,
         _ => return Ok(false),
     };
-    socket.read_exact(&mut vec![0; bytes]).await?;
+    let mut buffer = vec![0; bytes.min(BUFFER_BYTES)];
+    for _ in 0..bytes / buffer.len() {
+        socket.read_exact(&mut buffer).await?;
+        // The caller's thread also serves hosts.
+        tokio::task::yield_now().await;
+    }
     socket.write_u8(ANSWER).await?;
     Ok(true)
 }
