@@ -1,5 +1,6 @@
 //! `weft setup`.
 
+use std::convert::identity;
 use std::fs;
 use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -11,7 +12,7 @@ use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
-use weft_common::config::{DEFAULT_API_PORT, DEFAULT_CONTROL_PORT, preflight};
+use weft_common::config::{DEFAULT_API_PORT, DEFAULT_CONTROL_PORT, DriveConfig, preflight};
 
 use super::{Result, Session};
 
@@ -21,7 +22,8 @@ pub(crate) struct SetupArgs {
     /// The address of this server at which the other servers and the hosts reach it.
     #[arg(long, value_name = "IP")]
     pub(crate) address: IpAddr,
-    /// An empty drive to give to the cluster, best by its path under /dev/disk/by-id. Repeat it for each drive.
+    /// An empty drive to give to the cluster. Repeat it for each drive. For a name such as /dev/nvme1n1, which can change at a
+    /// boot, the file gets the drive's link under /dev/disk.
     #[arg(long, value_name = "PATH")]
     pub(crate) drive: Vec<PathBuf>,
     /// The node's name. Default: the host name.
@@ -100,8 +102,12 @@ fn data_threads() -> usize {
     (weft_common::affinity::allowed().len() / 8).clamp(1, 8)
 }
 
-/// Returns [`TEMPLATE`] with the values of `args` in place of its examples.
-fn configuration(args: &SetupArgs, secret_file: Option<&Path>) -> anyhow::Result<String> {
+/// Returns [`TEMPLATE`] with the values of `args` in place of its examples. `rename` chooses how each drive is named.
+fn configuration(
+    args: &SetupArgs,
+    secret_file: Option<&Path>,
+    rename: fn(DriveConfig) -> DriveConfig,
+) -> anyhow::Result<String> {
     let quoted = |value: &dyn ToString| toml::Value::from(value.to_string()).to_string();
     let path = |path: &Path| anyhow::Ok(quoted(&weft_client::validate::path(&std::path::absolute(path)?)?));
     let at = |ip: IpAddr, port| quoted(&SocketAddr::new(ip, port));
@@ -156,7 +162,9 @@ fn configuration(args: &SetupArgs, secret_file: Option<&Path>) -> anyhow::Result
         };
     }
     for drive in &args.drive {
-        text += &format!("[[drive]]\npath = {}\n", path(drive)?);
+        let drive = rename(DriveConfig::new(std::path::absolute(drive)?));
+        text += &format!("[[drive]]\npath = {}\n", path(&drive.path)?);
+        text.extend(drive.name.map(|name| format!("name = {}\n", quoted(&name))));
     }
     if let Some(settings) = &args.settings {
         let mut table = text.parse()?;
@@ -220,7 +228,12 @@ impl Session {
             )
             .into());
         }
-        write(&args, &configuration(&args, secret_file)?)?;
+        let mut text = configuration(&args, secret_file, identity)?;
+        // An earlier release stored the names as they were given. A repeated command leaves its file as it is.
+        if !fs::read(&args.config).is_ok_and(|known| known == text.as_bytes()) || args.force {
+            text = configuration(&args, secret_file, DriveConfig::with_stable_path)?;
+        }
+        write(&args, &text)?;
         if !args.no_start {
             start()?;
         }
@@ -271,7 +284,7 @@ mod tests {
             let Command::Setup(args) = Cli::try_parse_from(line)?.command else {
                 unreachable!()
             };
-            Config::parse(&configuration(&args, Some(Path::new("/s")))?)
+            Config::parse(&configuration(&args, Some(Path::new("/s")), identity)?)
         };
         let settings =
             r#"{"fabric": {"data_threads": 5}, "join": {}, "api_listen": null, "drive": [{"path": "/b"}]}"#;
@@ -307,7 +320,7 @@ mod tests {
         let Command::Setup(args) = Cli::parse_from(line).command else {
             unreachable!()
         };
-        let config = Config::parse(&configuration(&args, Some(Path::new("/s"))).unwrap()).unwrap();
+        let config = Config::parse(&configuration(&args, Some(Path::new("/s")), identity).unwrap()).unwrap();
         assert_eq!(
             Vec::from_iter(config.drives.iter().map(|own| own.path.to_str().unwrap())),
             [drive]

@@ -22,10 +22,13 @@ pub struct DriveConfig {
     /// Whether freed space is deallocated. By default it is on block devices that take discards, and not in files, which
     /// would lose the space that was allocated for them.
     pub deallocate: Option<bool>,
+    /// What follows the node's name in the name of a new drive, and names the drive in metrics. By default the last part of
+    /// `path`.
+    pub name: Option<String>,
 }
 
 impl DriveConfig {
-    pub(super) const KEYS: &[&str] = &["path", "class", "indirection_unit", "deallocate"];
+    pub(super) const KEYS: &[&str] = &["path", "class", "indirection_unit", "deallocate", "name"];
 
     /// Returns a drive at `path` of which nothing else is given.
     #[must_use]
@@ -36,7 +39,23 @@ impl DriveConfig {
             detects_class: true,
             indirection_unit: None,
             deallocate: None,
+            name: None,
         }
+    }
+
+    /// Returns this drive under a stable name, if its path is a name of the kernel's and the device has a better name. The drive
+    /// keeps the name that it would have had in the cluster.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_stable_path(mut self) -> Self {
+        let stable = weft_block::drive::names::stable(&self.path);
+        if stable != self.path {
+            let given = std::mem::replace(&mut self.path, stable);
+            self.name = self
+                .name
+                .or(given.file_name().map(|name| name.to_string_lossy().into_owned()));
+        }
+        self
     }
 
     /// Returns the class, if one was given.
@@ -66,6 +85,12 @@ struct Table {
     indirection_unit: Option<IndirectionUnit>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     deallocate: Option<bool>,
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "read_name"
+    )]
+    name: Option<String>,
 }
 
 impl From<Table> for DriveConfig {
@@ -76,6 +101,7 @@ impl From<Table> for DriveConfig {
             detects_class: table.class.is_none(),
             indirection_unit: table.indirection_unit,
             deallocate: table.deallocate,
+            name: table.name,
         }
     }
 }
@@ -87,6 +113,7 @@ impl From<DriveConfig> for Table {
             path: config.path,
             indirection_unit: config.indirection_unit,
             deallocate: config.deallocate,
+            name: config.name,
         }
     }
 }
@@ -95,6 +122,14 @@ fn class_in_any_case<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Optio
     let text = String::deserialize(deserializer)?;
     let class = text.to_ascii_lowercase().parse().map(Some);
     class.map_err(|_| D::Error::unknown_variant(&text, &["scm", "tlc", "qlc", "hdd", "zoned"]))
+}
+
+fn read_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    let name = String::deserialize(deserializer)?;
+    let is_valid = (1..=64).contains(&name.len()) && !name.contains(char::is_control);
+    is_valid
+        .then_some(Some(name))
+        .ok_or_else(|| D::Error::custom("a drive's name has 1 to 64 bytes, without control characters"))
 }
 
 fn read_unit<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<IndirectionUnit>, D::Error> {
