@@ -287,7 +287,11 @@ impl Client {
         Ok((membership, credential.transpose()?))
     }
 
-    async fn admin_of_new_agent(&self, agent: &str, needs_tls: bool) -> Result<AdminClient<Channel>> {
+    pub(crate) async fn admin_of_new_agent(
+        &self,
+        agent: &str,
+        needs_tls: bool,
+    ) -> Result<AdminClient<Channel>> {
         let identity = match (needs_tls, &self.bootstrap_secret) {
             (false, None) if !self.identity().dials_tls() => self.identity().clone(),
             (false, _) => self.identity_for_any_agent(),

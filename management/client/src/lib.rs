@@ -36,6 +36,9 @@ mod contents;
 mod credential_store;
 mod credentials;
 mod dedup;
+mod doctor;
+#[doc(hidden)]
+pub mod doctor_protocol;
 mod drain;
 mod drive;
 mod erase;
@@ -99,6 +102,7 @@ pub use contents::{ByteRange, CHUNK_BYTES, Contents};
 pub use credential_store::CredentialStore;
 pub use credentials::{CredentialInfo, RoleSpec, TokenInfo};
 pub use dedup::{DedupEstimate, DedupState, DedupStatus};
+pub use doctor::{Diagnosis, DoctorOptions, Finding, Verdict};
 pub use drain::{DrainProgress, Target};
 pub use drive::{AddedDrive, DriveDetails, DriveFlag, DriveSource, DriveSpec, DriveStatus, DriveSummary};
 pub use erase::{Erasure, RemovedDrive};

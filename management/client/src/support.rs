@@ -10,10 +10,13 @@ use serde_json::Value;
 use weft_proto::grpc::admin::InspectRequest;
 use weft_state::events::EVENTS_MAX;
 
-use crate::{AgentState, Client, Error, EventQuery, Result, agent};
+use crate::{AgentState, Client, DoctorOptions, Error, EventQuery, Result, agent};
 
 /// Time for one agent to send its state and its log.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Time for all checks of `weft doctor`.
+const DOCTOR_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Agents that are asked at once.
 const CONCURRENCY: usize = 32;
@@ -28,7 +31,7 @@ const SECRET_PREFIXES: [&str; 4] = ["DHHC-1:", "NVMeTLSkey-1:", "weft_key_", "we
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct SupportBundle {
-    /// The results of `status`, `health`, `events`, `versions` and the lists of objects, by name.
+    /// The results of `status`, `health`, `events`, `versions`, `doctor` and the lists of objects, by name.
     pub cluster: BTreeMap<String, Value>,
     /// By the name of their node, or by their address if they are in no cluster.
     pub agents: BTreeMap<String, AgentDump>,
@@ -92,11 +95,21 @@ impl Client {
                 }
             }
         }
-        let cause = errors.into_iter().max_by_key(Error::is_denial);
-        match cause {
-            Some(error) if bundle.agents.is_empty() => Err(error),
-            _ => Ok(bundle),
+        if let Some(error) = errors
+            .into_iter()
+            .max_by_key(Error::is_denial)
+            .filter(|_| bundle.agents.is_empty())
+        {
+            return Err(error);
         }
+        let options = DoctorOptions {
+            skips_bandwidth: true,
+            ..DoctorOptions::default()
+        };
+        let diagnosis = tokio::time::timeout(DOCTOR_TIMEOUT, self.doctor(&options)).await;
+        let too_slow = |_| Error::unreachable("it did not end in time; run `weft doctor --json`");
+        bundle.add("doctor", diagnosis.map_err(too_slow).flatten());
+        Ok(bundle)
     }
 
     /// Adds what the leader knows, and returns the nodes' control addresses by name.

@@ -3,8 +3,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_client::{
-    Client, ClusterSettings, EventQuery, FIRST_ADMINISTRATOR, InitSpec, Membership, SHUTDOWN_GRACE,
-    SHUTDOWN_GRACE_MAX, SettingsChange,
+    Client, ClusterSettings, DoctorOptions, EventQuery, FIRST_ADMINISTRATOR, InitSpec, Membership,
+    SHUTDOWN_GRACE, SHUTDOWN_GRACE_MAX, SettingsChange,
 };
 use weft_security::BootstrapSecret;
 use weft_state::events::{EVENTS_MAX, Event};
@@ -69,6 +69,17 @@ pub(super) fn operations() -> Vec<Operation> {
             async |call, _: Nothing| Ok(Json(call.client().support_bundle().await?)),
         ),
         Operation::new(
+            "POST /doctor",
+            "runDoctor",
+            &["doctor"],
+            "Examine the servers, their drives and the links between them",
+            async |call, given: Examination| {
+                let mut options = DoctorOptions::default();
+                options.skips_bandwidth = given.no_bandwidth;
+                Ok(Json(call.client().doctor(&options).await?))
+            },
+        ),
+        Operation::new(
             "GET /settings",
             "getSettings",
             &["cluster show"],
@@ -114,6 +125,14 @@ pub(super) fn operations() -> Vec<Operation> {
             async |call, _: Nothing| Ok(Json(call.client().finish_upgrade().await?)),
         ),
     ]
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Examination {
+    /// Leave out the test of the bandwidth, which sends 32 MiB each way between each pair of servers.
+    #[serde(default)]
+    no_bandwidth: bool,
 }
 
 #[derive(Deserialize, JsonSchema)]
