@@ -5,18 +5,20 @@ mod backups;
 mod certificates;
 mod data_service;
 mod enrollment;
+mod examiner;
 mod handover;
 mod identity;
 mod incarnation;
 mod inspector;
 mod key_store;
-mod links;
+pub(crate) mod links;
 mod management;
 mod membership;
 mod recovery;
 pub mod rescue;
 
 use std::net::TcpListener;
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -82,7 +84,7 @@ pub(crate) enum ExitReason {
 ///
 /// # Errors
 /// The agent cannot start or serve. The error names the configuration key, file or address at fault.
-pub(crate) fn run(config: Config, exit_with_stdin: bool) -> anyhow::Result<ExitReason> {
+pub(crate) fn run(config: Config, config_file: &Path, exit_with_stdin: bool) -> anyhow::Result<ExitReason> {
     raise_file_limit();
     weft_common::resident::lock_code();
     let data_dir = DataDir::open(&config.data_dir)?;
@@ -111,7 +113,13 @@ pub(crate) fn run(config: Config, exit_with_stdin: bool) -> anyhow::Result<ExitR
     let (data, thread) = DataThread::spawn(0, &options, state).context("start the data thread")?;
     control.block_on(pin_thread(&data, &config, 0))?;
     threads.insert(0, thread);
-    let exit = control.block_on(ControlPlane::run(config, data_dir, data, exit_with_stdin));
+    let exit = control.block_on(ControlPlane::run(
+        config,
+        config_file,
+        data_dir,
+        data,
+        exit_with_stdin,
+    ));
     // No caller is left for the remaining tasks, so do not wait for them.
     control.shutdown_background();
     // The exit or exec that follows kills all threads. Let the data threads close their drives first.
@@ -155,6 +163,8 @@ pub(super) struct ControlPlane {
     control_listener: TcpListener,
     nvme_listener: TcpListener,
     discovery_listener: TcpListener,
+    /// Has tasks only while the agent is in no cluster.
+    probe_answers: tokio::task::JoinSet<()>,
     admin: AdminService,
     cluster_keys: std::sync::Arc<ClusterKeys>,
     inspector: Inspector,
@@ -178,6 +188,7 @@ pub(super) struct Membership {
 impl ControlPlane {
     async fn run(
         config: Config,
+        config_file: &Path,
         data_dir: DataDir,
         data: DataThread<DataThreadState>,
         exit_with_stdin: bool,
@@ -206,7 +217,13 @@ impl ControlPlane {
             data_dir.join(persisted_guests::FILE),
             repositories.collect(),
         );
-        let (admin, requests) = AdminService::new(inspector.clone());
+        let examiner = examiner::Examiner::new(
+            config.clone(),
+            config_file.to_owned(),
+            data.clone(),
+            inspector.clone(),
+        );
+        let (admin, requests) = AdminService::new(inspector.clone(), examiner);
         let (ended, has_ended) = mpsc::channel(1);
         let mut control_plane = Self {
             recovery: Recovery::load(&data_dir)?,
@@ -220,6 +237,7 @@ impl ControlPlane {
             control_listener,
             nvme_listener,
             discovery_listener,
+            probe_answers: tokio::task::JoinSet::new(),
             admin,
             inspector,
             server: None,
@@ -237,6 +255,8 @@ impl ControlPlane {
             }
             None => {
                 control_plane.serve_control(None)?;
+                control_plane.probe_answers =
+                    examiner::answer_probes(&control_plane.config, &control_plane.nvme_listener);
                 tracing::info!(
                     control = %control_plane.config.control_listen,
                     "agent is in no cluster; waiting for `weft init` or `weft join`"
@@ -521,6 +541,7 @@ impl ControlPlane {
     /// leader.
     async fn start_incarnation(&mut self, membership: Membership) -> anyhow::Result<()> {
         self.recovery.finish(&self.data_dir)?;
+        self.probe_answers.shutdown().await;
         if let Some(service) = &membership.service {
             service.set_guide(&membership.client);
         }

@@ -4,7 +4,7 @@
 
 #[cfg(test)]
 mod allocations;
-mod cache_drive;
+pub(crate) mod cache_drive;
 pub(crate) mod env;
 pub(crate) mod guests;
 mod host_authentication;
@@ -46,6 +46,7 @@ use weft_state::map::{Cluster, ClusterMap};
 use weft_state::security::Phase;
 
 use super::cluster_keys::ClusterKeys;
+use super::drives::finder::{Finder, Sighting};
 use super::drives::local::{LocalDrive, OpenDrives};
 use super::drives::records::DriveRecords;
 use super::drives::remote::RemoteOptions;
@@ -67,6 +68,7 @@ pub(crate) struct DataThreadState {
     /// The other data threads, which end with this one.
     pub(super) others: Vec<DataThread<()>>,
     pub(super) drives: OpenDrives,
+    pub(super) finder: Finder,
     pub(super) data_plane: RefCell<Option<Rc<DataPlane>>>,
     /// The local drives that the agent has left out and that `weft recover` is reading.
     pub(super) reopened: RefCell<Vec<Rc<LocalDrive>>>,
@@ -82,7 +84,14 @@ impl DataThreadState {
         }
     }
 
-    /// The open drive at `path`, which may have failed since it was opened.
+    /// The open drive on the device that `seen` has led to, whatever the path of the drive's entry is.
+    pub(super) fn drive_on(&self, seen: &Sighting) -> Option<Rc<LocalDrive>> {
+        let is_on =
+            |drive: &&Rc<LocalDrive>| Some(drive.drive.identity()) == seen.identity && !drive.is_gone();
+        self.drives.borrow().iter().find(is_on).cloned()
+    }
+
+    /// The open drive of the entry `path`, which may have failed since it was opened.
     pub(super) fn drive(&self, path: &Path) -> anyhow::Result<Rc<LocalDrive>> {
         let drives = self.drives.borrow();
         let found = drives.iter().find(|drive| drive.path == path).cloned();
@@ -138,9 +147,9 @@ impl DataPlane {
     /// A listener cannot be used. An unusable drive is not an error: it is logged and left out.
     pub(crate) async fn start(
         options: DataPlaneOptions,
-        open_drives: OpenDrives,
-        others: &[DataThread<()>],
+        state: &DataThreadState,
     ) -> anyhow::Result<Rc<Self>> {
+        let others = &state.others;
         let DataPlaneOptions {
             cluster,
             node,
@@ -169,7 +178,10 @@ impl DataPlane {
         let mut threads = Thread::group(1 + others.len());
         let (shards, mut inboxes) = Shards::new(Arc::clone(threads[0].all()));
         let cache_drive = futures_util::future::OptionFuture::from(
-            engine.read_cache.as_deref().map(cache_drive::CacheDrive::open),
+            engine
+                .read_cache
+                .as_deref()
+                .map(|path| cache_drive::CacheDrive::open(path, &data_dir, &state.finder)),
         )
         .await;
         let options = ShardOptions {
@@ -228,7 +240,7 @@ impl DataPlane {
             threads.clone(),
             remote,
             data_dir.clone(),
-            open_drives,
+            state.drives.clone(),
         )
         .await;
         // Accept connections only now, after all dead incarnations have been fenced on the local drives.

@@ -1,6 +1,7 @@
 //! The drives that an agent uses: its own, those of other nodes, and external NVMe/TCP namespaces.
 //!
-//! - [`provisioning`]: the control plane opens drives at startup and adds them to the cluster;
+//! - [`opening`]: opens the local drives at startup, wherever [`finder`] finds them; [`provisioning`]: adds drives to the cluster;
+//! - [`in_use`]: refuses to overwrite a drive that has another user;
 //! - [`set`]: the data plane's drives, of which [`lifecycle`] has the local ones and [`remote`] the others;
 //! - [`records`]: their entries in the metadata; [`local_fence`]: fences dead incarnations on local drives;
 //! - [`claims`]: tells a drive that was moved here from a copy;
@@ -22,17 +23,20 @@ pub(crate) mod daily_writes;
 pub(super) mod erasing;
 mod external;
 mod external_fence;
+pub(crate) mod finder;
 mod growth;
 mod in_doubt;
+pub(crate) mod in_use;
 mod keeper;
 mod left_out;
 mod lifecycle;
 pub(super) mod local;
 mod local_fence;
-mod locations;
+pub(crate) mod locations;
 mod luns;
 mod media;
-mod persisted_drives;
+mod opening;
+pub(crate) mod persisted_drives;
 mod provisioning;
 pub(super) mod records;
 pub(super) mod remote;

@@ -14,6 +14,8 @@
 pub mod cluster_keys;
 mod control;
 mod data;
+#[doc(hidden)]
+pub mod doctor;
 mod drives;
 mod exec;
 pub mod filters;
@@ -44,7 +46,7 @@ pub fn main(config: &Path, exit_with_stdin: bool) -> u8 {
         "agent starting"
     );
     supervisor::install(is_vital_thread);
-    let exit = Config::load(config).and_then(|config| control::run(config, exit_with_stdin));
+    let exit = Config::load(config).and_then(|loaded| control::run(loaded, config, exit_with_stdin));
     match exit {
         Ok(ExitReason::Shutdown) => 0,
         Ok(ExitReason::Fenced) => {

@@ -72,7 +72,7 @@ pub(crate) struct Cli {
     #[arg(long, global = true, value_name = "FILE", env = "WEFT_CREDENTIAL")]
     pub(crate) credential: Option<PathBuf>,
 
-    /// A file with the bootstrap secret of agents that are in no cluster, for `init`, `join` and `recover`.
+    /// A file with the bootstrap secret of agents that are in no cluster, for `init`, `join`, `doctor` and `recover`.
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) bootstrap_secret_file: Option<PathBuf>,
 
@@ -110,6 +110,9 @@ pub(crate) enum Command {
     /// Check an agent's configuration file.
     #[command(subcommand)]
     Config(ConfigCommand),
+    /// Find what will hurt on the servers: kernel, limits, drives, clocks and links. It works before `init`, and writes to no
+    /// drive that holds data. Exits with 0 for ok, 1 for a warning, and 2 for an error.
+    Doctor(crate::doctor::DoctorArgs),
     /// Create a cluster from one running agent and the drives in its configuration.
     Init {
         /// Control address of the agent.
@@ -160,7 +163,7 @@ pub(crate) enum Command {
     Health,
     /// Show the cluster's recent history.
     Events(EventsArgs),
-    /// Write the status, health, events and versions, and the state and recent log of every agent, to one archive without
+    /// Write the status, health, events, versions and the findings of `doctor`, and the state and recent log of every agent, to one archive without
     /// secrets. It works without a leader, and needs an administrator.
     SupportBundle(SupportArgs),
     /// Show and change the cluster's settings.

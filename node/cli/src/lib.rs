@@ -14,6 +14,7 @@ mod config;
 mod credential;
 mod csi;
 mod dedup;
+mod doctor;
 mod drain;
 mod drive;
 mod events;
@@ -183,6 +184,7 @@ impl Session {
                     .await
             }
             Command::Config(command) => self.config(command),
+            Command::Doctor(args) => self.doctor(args).await,
             Command::Csi(args) => self.csi(args).await,
             Command::Kubernetes(command) => self.kubernetes(command).await,
             Command::FuseExport { file } => Ok(weft_host::export::run(&file).await?),

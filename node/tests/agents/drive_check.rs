@@ -150,3 +150,24 @@ fn the_file_of_a_loop_device_is_not_written() {
     }
     assert_eq!(direct.unwrap()["verdict"], "fit");
 }
+
+#[test]
+#[ignore = ".ci/full slow"]
+fn a_drive_of_a_cluster_is_not_overwritten_while_its_target_has_no_registrants() {
+    let folders = [folder(), folder()];
+    let [owner, other] = folders.each_ref().map(|folder| cluster(folder.path(), 1, 128));
+    let address = SocketAddr::new(owner.list[0].config.nvme_listen.ip(), 4430);
+    let target = ExternalTarget::start(address);
+    let source = format!("--nvme-tcp {address} --subnqn {SUBNQN} --nsid 1");
+    run(&owner, &format!("drive add {source}"));
+    owner.wait_for_drives(2).unwrap();
+    expect_refusal(&other, &format!("drive add {source} --force"), 4, "it is in use");
+    owner.pause(0).unwrap();
+    target.lose_power();
+    expect_refusal(
+        &other,
+        &format!("drive check {source} --write --force"),
+        4,
+        "a cluster may be using it",
+    );
+}

@@ -51,6 +51,10 @@ impl ExternalTarget {
         Self { failures }
     }
 
+    pub(crate) fn lose_power(&self) {
+        self.failures.send(Failure::Power).unwrap();
+    }
+
     async fn run(
         address: SocketAddr,
         started: blocking::Sender<()>,

@@ -1,6 +1,7 @@
 //! The admin gRPC service, for operations on this one server. It passes requests to the
 //! [`ControlPlane`](super::ControlPlane) and returns the replies. It keeps volume operators to their pools.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
@@ -9,12 +10,13 @@ use weft_metadata::access::Origin;
 use weft_proto::grpc::admin::admin_server::Admin;
 use weft_proto::grpc::admin::{
     AddDriveReply, AddDriveRequest, AttachGuestReply, AttachGuestRequest, DetachGuestReply,
-    DetachGuestRequest, EraseDriveReply, EraseDriveRequest, InitReply, InitRequest, InspectReply,
-    InspectRequest, JoinReply, JoinRequest, RecoverReply, RecoverRequest,
+    DetachGuestRequest, EraseDriveReply, EraseDriveRequest, ExamineReply, ExamineRequest, InitReply,
+    InitRequest, InspectReply, InspectRequest, JoinReply, JoinRequest, RecoverReply, RecoverRequest,
 };
 use weft_security::Peer;
 use weft_state::security::Role;
 
+use super::examiner::Examiner;
 use super::inspector::Inspector;
 
 /// An admin request and the channel for its reply.
@@ -53,18 +55,26 @@ impl From<AdminError> for Status {
     }
 }
 
-/// Queues admin requests for the control plane, which handles them one at a time. `Inspect` bypasses the queue.
+/// Queues admin requests for the control plane, which handles them one at a time. `Inspect` and `Examine` bypass the queue.
 #[derive(Clone)]
 pub(crate) struct AdminService {
     requests: mpsc::Sender<AdminRequest>,
     inspector: Inspector,
+    examiner: Arc<Examiner>,
 }
 
 impl AdminService {
     /// Returns the service and the receiving end of its request queue.
-    pub(crate) fn new(inspector: Inspector) -> (Self, mpsc::Receiver<AdminRequest>) {
+    pub(super) fn new(inspector: Inspector, examiner: Arc<Examiner>) -> (Self, mpsc::Receiver<AdminRequest>) {
         let (requests, receiver) = mpsc::channel(16);
-        (Self { requests, inspector }, receiver)
+        (
+            Self {
+                requests,
+                inspector,
+                examiner,
+            },
+            receiver,
+        )
     }
 
     /// Checks that a volume operator names a volume of its pools.
@@ -151,6 +161,11 @@ impl Admin for AdminService {
     async fn recover(&self, request: Request<RecoverRequest>) -> Result<Response<RecoverReply>, Status> {
         self.submit(|reply| AdminRequest::Recover(request.into_inner(), reply))
             .await
+    }
+
+    async fn examine(&self, request: Request<ExamineRequest>) -> Result<Response<ExamineReply>, Status> {
+        let json = self.examiner.examine(&request.get_ref().json).await?;
+        Ok(Response::new(ExamineReply { json }))
     }
 
     async fn inspect(&self, request: Request<InspectRequest>) -> Result<Response<InspectReply>, Status> {

@@ -190,7 +190,7 @@ impl IncarnationStart {
         self.data
             .call(async move |state| {
                 let early = state.drives.borrow().clone();
-                let data_plane = DataPlane::start(options, Rc::clone(&state.drives), &state.others).await?;
+                let data_plane = DataPlane::start(options, &state).await?;
                 *state.data_plane.borrow_mut() = Some(data_plane.clone());
                 // Add the drives that were opened during the start. Drives opened from here on find the data plane
                 // themselves.

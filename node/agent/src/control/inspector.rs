@@ -164,6 +164,11 @@ impl Inspector {
         control.monitor = Some(service.monitor());
     }
 
+    /// Returns the newest map that this agent has, without waiting for a leader or for the data thread.
+    pub(super) fn latest_map(&self) -> Option<Arc<ClusterMap>> {
+        self.control().latest_map()
+    }
+
     fn control(&self) -> std::sync::MutexGuard<'_, ControlState> {
         self.control.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -114,7 +114,7 @@ async fn probe_port(port: Port, address: String, limit: Duration) -> Option<Link
     })
 }
 
-async fn connect(address: &str, limit: Duration) -> Result<TcpStream, Symptom> {
+pub(crate) async fn connect(address: &str, limit: Duration) -> Result<TcpStream, Symptom> {
     match timeout(limit, TcpStream::connect(address)).await {
         Ok(Ok(socket)) => Ok(socket),
         Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Err(Symptom::Refused),
@@ -123,7 +123,7 @@ async fn connect(address: &str, limit: Duration) -> Result<TcpStream, Symptom> {
 }
 
 /// Sends a long probe, and a short one if that gets no answer.
-async fn diagnose(address: &str, limit: Duration) -> Result<(), Symptom> {
+pub(crate) async fn diagnose(address: &str, limit: Duration) -> Result<(), Symptom> {
     for (is_long, verdict) in [(true, Ok(())), (false, Err(Symptom::LargeFramesLost))] {
         let mut socket = connect(address, limit).await?;
         // A connection that is closed has arrived. A port does that to addresses with too many connections.

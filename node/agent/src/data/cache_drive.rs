@@ -3,27 +3,34 @@
 //! Its first MiB has a signature, and its last MiB stays zero, so that neither Weft nor the cache overwrites the other, or
 //! another program's data. The agent works without a drive that it cannot use.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
-use weft_block::drive::{Drive, DriveError, DriveOptions, Health, SharedDrive};
+use anyhow::{Context as _, bail, ensure};
+use weft_block::drive::{Drive, DriveError, DriveOptions, Health, SharedDrive, names};
 use weft_block::{Device, Durability};
 use weft_buffer::{AlignedBuf, Bytes};
+use weft_common::state_file;
 use weft_incarnation::threads::Thread;
 use weft_proto::units::{Lba, LbaRange, MIB};
 use weft_state::report::LeftOutDevice;
 use weft_volume::read_cache::ReadCache;
 use weft_volume::seams::Env;
 
+use crate::drives::finder::{Contents, Finder};
+use crate::drives::in_use::expect_no_local_user;
+
 const SIGNATURE: &[u8] = b"Weft read cache\n";
+
+/// The file in the data directory that has the configured path at which a cache was last used.
+const RECORD_FILE: &str = "read-cache.json";
 
 /// Enough for a part for each of many threads.
 const BYTES_MIN: u64 = 64 * MIB;
 
 /// The agent's start does not wait longer for the drive.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The drive that the configuration names, or why it is not used.
 pub(super) struct CacheDrive {
@@ -32,8 +39,8 @@ pub(super) struct CacheDrive {
 }
 
 impl CacheDrive {
-    pub(super) async fn open(path: &Path) -> Self {
-        let opened = tokio::time::timeout(OPEN_TIMEOUT, claim(path)).await;
+    pub(super) async fn open(path: &Path, data_dir: &Path, finder: &Finder) -> Self {
+        let opened = tokio::time::timeout(OPEN_TIMEOUT, find_and_claim(path, data_dir, finder)).await;
         let drive = opened
             .context("it does not reply")
             .flatten()
@@ -80,6 +87,68 @@ pub(super) fn cache_of(drive: SharedDrive, thread: &Thread, env: Rc<dyn Env>) ->
     ReadCache::new(device, start..start + part, env)
 }
 
+/// Returns the device that the read cache `path` stands for. If `path` has led to a cache before and no longer does, that is the
+/// device with the signature.
+///
+/// # Errors
+/// `path` leads to a device that must not become the cache.
+pub(crate) async fn locate(path: &Path, data_dir: &Path, finder: &Finder) -> anyhow::Result<PathBuf> {
+    let here = finder.look_at(path).await.contents;
+    if here == Some(Contents::ReadCache) {
+        return Ok(path.to_owned());
+    }
+    let was_used = was_used(path, data_dir);
+    let mut signed = finder.search(names::is_unstable(path)).await;
+    signed.retain(|found| found.contents == Contents::ReadCache);
+    match (here, &signed[..]) {
+        (_, [only]) if was_used => Ok(only.device.clone()),
+        (Some(Contents::Drive { .. } | Contents::DamagedLabel), _) => {
+            bail!(
+                "it is a data drive of Weft and must stay as it is; the names of two devices may have been swapped"
+            )
+        }
+        (Some(Contents::Unlabelled), _) if names::is_unstable(path) && (was_used || !signed.is_empty()) => {
+            bail!(
+                "this name may have passed to another device, since it does not lead to the former cache; name the cache by its \
+             link under /dev/disk/by-id"
+            )
+        }
+        _ => Ok(path.to_owned()),
+    }
+}
+
+/// Whether this agent has had its cache at `path` before.
+fn was_used(path: &Path, data_dir: &Path) -> bool {
+    let last = state_file::read::<PathBuf>(&data_dir.join(RECORD_FILE));
+    last.ok().flatten().is_some_and(|last| last == path)
+}
+
+async fn find_and_claim(path: &Path, data_dir: &Path, finder: &Finder) -> anyhow::Result<Drive> {
+    let device = locate(path, data_dir, finder).await?;
+    if device != path {
+        tracing::warn!(path = %path.display(), device = %device.display(), "the read cache has changed its name");
+    }
+    let drive = claim(&device).await?;
+    if !was_used(path, data_dir) {
+        let record = data_dir.join(RECORD_FILE);
+        let text = serde_json::to_vec(path)?;
+        // The cache works without the record.
+        tokio::task::spawn_blocking(move || state_file::write(&record, &text));
+    }
+    Ok(drive)
+}
+
+/// Whether `device` has the signature of a read cache.
+pub(crate) async fn is_signed(device: &Device) -> anyhow::Result<bool> {
+    Ok(device
+        .read(LbaRange {
+            start: Lba(0),
+            count: 1,
+        })
+        .await?
+        .starts_with(SIGNATURE))
+}
+
 async fn claim(path: &Path) -> anyhow::Result<Drive> {
     let options = DriveOptions {
         name: Some("read-cache".to_owned()),
@@ -92,6 +161,7 @@ async fn claim(path: &Path) -> anyhow::Result<Drive> {
         }
         .into());
     }
+    expect_no_local_user(&drive, !is_signed(&drive.device()).await?).await?;
     sign(&drive.device()).await?;
     Ok(drive)
 }
@@ -108,7 +178,8 @@ async fn sign(device: &Device) -> anyhow::Result<()> {
     let rest = first.strip_prefix(SIGNATURE).unwrap_or(&first);
     ensure!(
         rest.iter().chain(&last[..]).all(|byte| *byte == 0),
-        "it holds other data; if that may be lost, write zeroes to its first and last MiB"
+        "it holds other data; if the name leads to the right device and that data may be lost, write zeroes to its first and \
+         last MiB"
     );
     if !first.starts_with(SIGNATURE) {
         let mut block = AlignedBuf::zeroed(device.info().block_bytes as usize);

@@ -2,7 +2,6 @@
 
 mod data;
 
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
@@ -20,6 +19,7 @@ use weft_rdma::Verbs;
 use weft_state::secrets::SecretSet;
 
 use super::external::Target;
+use super::in_use::{expect_idle_namespace, expect_no_local_user};
 
 /// What a check may do to the drive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub enum Permission {
     Read,
     /// Write to the drive if it is empty.
     Write,
-    /// Write to the drive even if it holds data, unless a cluster has reserved it.
+    /// Write to the drive even if it holds data, unless it is in use.
     Overwrite,
 }
 
@@ -155,6 +155,13 @@ impl Report {
         (!self.has(Outcome::Failed)).then_some(contents)
     }
 
+    /// Runs the read-only tests on an open drive.
+    pub(crate) async fn of_reads(device: &Device) -> Self {
+        let mut report = Self::default();
+        report.inspect(device).await;
+        report
+    }
+
     async fn test_writes(&mut self, device: &Device) {
         self.add_result("writes", data::test_writes(device).await);
         self.add_result("zeroes", data::test_zeroes(device).await);
@@ -174,29 +181,11 @@ fn may_write(permission: Permission, contents: &Contents) -> anyhow::Result<bool
     }
 }
 
-/// Returns the name of a loop device whose backing file is `path`. Linux takes no lock on a backing file.
-pub(super) fn loop_device_of(path: &Path) -> Option<String> {
-    let identity = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
-    let own = identity(path)?;
-    let mut devices = std::fs::read_dir("/sys/block").ok()?.flatten();
-    let found = devices.find(|device| {
-        let backing = std::fs::read_to_string(device.path().join("loop/backing_file"));
-        backing.is_ok_and(|backing| identity(Path::new(backing.trim_end_matches('\n'))) == Some(own))
-    });
-    found?.file_name().into_string().ok()
-}
-
 /// Tests a block device or a file. Must run on a `LocalRuntime`.
 ///
 /// # Errors
 /// The drive cannot be opened, is in use, or holds data that `permission` does not cover. Nothing has been written then.
 pub async fn check_path(path: &Path, permission: Permission) -> anyhow::Result<Report> {
-    if let Some(device) = loop_device_of(path).filter(|_| permission != Permission::Read) {
-        bail!(
-            "nothing was written, because {} is in use as /dev/{device}; check that device",
-            path.display()
-        );
-    }
     let drive = Drive::open(path, DriveOptions::default()).await?;
     let device = drive.device();
     let mut report = Report::default();
@@ -219,6 +208,8 @@ pub async fn check_path(path: &Path, permission: Permission) -> anyhow::Result<R
             "zones are not tested; their number and size suit Weft",
         );
     } else if may_write(permission, &contents)? {
+        let unused = expect_no_local_user(&drive, true).await;
+        unused.with_context(|| format!("nothing was written to {}", path.display()))?;
         report.test_writes(&device).await;
     } else {
         report.add("writes", Outcome::Skipped, NEEDS_WRITE);
@@ -284,15 +275,14 @@ async fn test_namespace(
             .context("Reservation Report")?
             .registrants
             .len();
-        let is_labelled = matches!(contents, Contents::Labelled(_));
+        // Some targets forget their registrants when they restart, so a label counts without registrants too.
         ensure!(
-            registrants == 0 || permission == Permission::Overwrite && !is_labelled,
-            "nothing was written, because {registrants} hosts are registered there; {}",
-            if is_labelled {
-                "a cluster may be using it"
-            } else {
-                "--force removes them"
-            }
+            !matches!(contents, Contents::Labelled(_)),
+            "nothing was written, because it has a label, and a cluster may be using it; if none does, erase it at its target"
+        );
+        ensure!(
+            registrants == 0 || permission == Permission::Overwrite,
+            "nothing was written, because {registrants} hosts are registered there; --force removes them"
         );
     }
     if !may_write(permission, &contents)? {
@@ -301,6 +291,7 @@ async fn test_namespace(
         }
         return Ok(report);
     }
+    expect_idle_namespace(own).await.context("nothing was written")?;
     match target.test_fencing(own).await {
         Ok(true) => report.add("fencing", Outcome::Passed, "a preempted host cannot write"),
         Ok(false) => report.add(

@@ -145,6 +145,39 @@ async fn prepare_move(
     discard_table(table)
 }
 
+/// Checks that `local`, which a search has found by its label, is `drive` itself. A backup or a snapshot of the drive has the
+/// same label, and must not be written.
+pub(super) async fn expect_original(
+    records: &DriveRecords,
+    local: &LocalDrive,
+    drive: &Drive,
+) -> anyhow::Result<()> {
+    let has_key = local
+        .label
+        .borrow()
+        .as_ref()
+        .is_ok_and(|found| found.label.key.0 == records.cluster.authentication_key);
+    ensure!(
+        has_key,
+        "its label names drive {}, but is not from this cluster",
+        drive.name
+    );
+    ensure!(
+        drive.home == DriveHome::Node(records.node),
+        "it has the label of drive {} of {}; if the drive has moved here, add it with `weft drive add --path`",
+        drive.name,
+        describe_home(&records.map(), drive)
+    );
+    let is_outdated = records.map().supports(Feature::WriteMarks)
+        && records.write_marks(drive.id).is_outdated(&local.device()).await?;
+    ensure!(
+        !is_outdated,
+        "it is an older copy of drive {}; if the original is lost, `weft drive add --path` uses the copy and repairs it",
+        drive.name
+    );
+    Ok(())
+}
+
 /// Removes the file of a drive's reservations, if there is one.
 pub(super) fn discard_table(file: &Path) -> anyhow::Result<()> {
     std::fs::remove_file(file).or_else(|error| match error.kind() {

@@ -78,7 +78,12 @@ impl ControlPlane {
             .filter(|_| !path.is_empty());
         let path = if path.is_empty() {
             let locations = Locations::load(&self.config.data_dir).await;
-            let last = locations.path_of(drive.uuid).map(Path::to_owned);
+            let uuid = drive.uuid;
+            let found = self
+                .data
+                .call(async move |state| state.finder.found_at(uuid))
+                .await?;
+            let last = found.or_else(|| locations.path_of(uuid).map(Path::to_owned));
             last.with_context(|| {
                 format!(
                     "drive {} was not erased: this agent does not know its path, or another drive has taken \
@@ -182,6 +187,7 @@ impl Erasure {
         // The lock keeps `weft drive add` away from now on, but it may have run since the first check.
         let map = self.client.map().await.context("read the cluster map")?;
         expect_removed(&map, self.drive.id, self.node)?;
+        super::in_use::expect_no_local_user(&local.drive, true).await?;
         self.report(|reply| reply.total_bytes = local.bytes());
         let erased = |bytes| self.report(|reply| reply.erased_bytes = bytes);
         if local.drive.zones().is_some() {
@@ -201,7 +207,7 @@ impl Erasure {
         let config = DriveConfig::new(self.path.clone());
         let deadline = Instant::now() + LOCK_TIMEOUT;
         loop {
-            if let Ok(open) = state.drive(&self.path) {
+            if let Some(open) = state.drive_on(&state.finder.look_at(&self.path).await) {
                 ensure!(
                     open.uuid() == Some(self.drive.uuid),
                     "the device there is another drive, which this agent uses"
@@ -209,9 +215,9 @@ impl Erasure {
             }
             let name = {
                 let open = state.drives.borrow();
-                metric_name(&self.path, open.iter().map(|drive| drive.path.as_path()))
+                metric_name(&config, open.iter().map(|drive| &drive.entry))
             };
-            match LocalDrive::open_within(&config, name, self.directories.as_deref()).await {
+            match LocalDrive::open_at(&self.path, &config, name, self.directories.as_deref()).await {
                 Err(error)
                     if matches!(error.downcast_ref(), Some(DriveError::Locked { .. }))
                         && Instant::now() < deadline => {}

@@ -35,6 +35,7 @@ use weft_state::map::{Cluster, ClusterMap, DriveHome};
 use weft_state::secrets::{Held, Holder};
 
 use super::claims::describe_home;
+use super::in_use::expect_idle_namespace;
 use super::local::{ensure_label, foreign_data};
 use super::media::GivenMedia;
 use crate::data::random_reservation_key;
@@ -198,7 +199,7 @@ pub(super) async fn open_for_recovery(
 pub(super) struct Connected {
     pub(super) controller: Rc<Controller>,
     pub(super) device: Device,
-    nsid: u32,
+    pub(super) nsid: u32,
 }
 
 impl Target {
@@ -249,6 +250,12 @@ impl Target {
                 )
             }
             Err(error) => bail!("{error}"),
+        }
+        let is_own = found
+            .as_ref()
+            .is_ok_and(|found| found.label.cluster == cluster.id);
+        if !is_own {
+            expect_idle_namespace(&own).await?;
         }
         let key = cluster.fencing_key;
         own.register(key).await?;

@@ -1,15 +1,20 @@
 //! Remembers why this agent does not use a device, for `weft health`.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use weft_proto::id::DriveId;
 use weft_state::report::LeftOutDevice;
 
 /// The devices of this server that were opened and refused, by path.
 #[derive(Default)]
-pub(super) struct LeftOut(RefCell<BTreeMap<PathBuf, LeftOutDevice>>);
+pub(super) struct LeftOut {
+    devices: RefCell<BTreeMap<PathBuf, LeftOutDevice>>,
+    /// Whether a thread is looking up the paths.
+    is_looking: Cell<bool>,
+}
 
 impl LeftOut {
     /// `drive` is the drive of this server that is missing because of it.
@@ -19,17 +24,33 @@ impl LeftOut {
             drive,
             reason: format!("{error:#}"),
         };
-        self.0.borrow_mut().insert(path.to_owned(), device);
+        self.devices.borrow_mut().insert(path.to_owned(), device);
     }
 
     pub(super) fn remove(&self, path: &Path) {
-        self.0.borrow_mut().remove(path);
+        self.devices.borrow_mut().remove(path);
     }
 
-    /// Returns the devices, and forgets those that are gone or whose drive is no longer missing.
-    pub(super) fn current(&self, is_missing: impl Fn(DriveId) -> bool) -> Vec<LeftOutDevice> {
-        let mut devices = self.0.borrow_mut();
-        devices.retain(|path, device| device.drive.is_none_or(&is_missing) && path.exists());
+    /// Returns the devices, and forgets those whose drive is no longer missing. A device that is gone is forgotten a moment later,
+    /// since the lookup of its path may block.
+    pub(super) fn current(self: &Rc<Self>, is_missing: impl Fn(DriveId) -> bool) -> Vec<LeftOutDevice> {
+        let mut devices = self.devices.borrow_mut();
+        devices.retain(|_, device| device.drive.is_none_or(&is_missing));
+        if !devices.is_empty() && !self.is_looking.replace(true) {
+            let (this, mut gone) = (Rc::clone(self), Vec::from_iter(devices.keys().cloned()));
+            tokio::task::spawn_local(async move {
+                let looked = tokio::task::spawn_blocking(move || {
+                    gone.retain(|path| !path.exists());
+                    gone
+                });
+                looked
+                    .await
+                    .unwrap_or_default()
+                    .iter()
+                    .for_each(|path| this.remove(path));
+                this.is_looking.set(false);
+            });
+        }
         devices.values().cloned().collect()
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use tokio::sync::watch;
-use weft_block::drive::Health;
+use weft_block::drive::{Health, names};
 use weft_block::label::Overwrite;
 use weft_client::view;
 use weft_common::supervisor;
@@ -24,11 +24,11 @@ use weft_target::reservation::ReservedNamespace;
 use weft_target::reservation::file::ReservationFileError;
 use weft_volume::seams::Lease as _;
 
-use super::claims::{ServedElsewhere, claim, describe_home, discard_table};
+use super::claims::{ServedElsewhere, claim, describe_home, discard_table, expect_original};
 use super::daily_writes::DailyWrites;
 use super::growth::{Growable, grow};
 use super::left_out::LeftOut;
-use super::local::{LocalDrive, OpenDrives, short_name};
+use super::local::{LocalDrive, OpenDrives, Retry, short_name};
 use super::local_fence::LocalFences;
 use super::locations::Locations;
 use super::luns::Holder;
@@ -64,7 +64,7 @@ pub(crate) struct LocalDrives {
     /// The drives that were missing at startup and are not yet in service.
     missing: RefCell<BTreeSet<DriveId>>,
     fences: Rc<LocalFences>,
-    left_out: LeftOut,
+    left_out: Rc<LeftOut>,
     smart: Rc<SmartWarnings>,
     daily_writes: Rc<DailyWrites>,
 }
@@ -89,7 +89,7 @@ impl LocalDrives {
             active: RefCell::default(),
             failed: RefCell::default(),
             missing: RefCell::default(),
-            left_out: LeftOut::default(),
+            left_out: Rc::default(),
             smart: Rc::default(),
             daily_writes: Rc::default(),
         });
@@ -98,6 +98,10 @@ impl LocalDrives {
         }
         drives.report_absent_drives().await;
         drives
+    }
+
+    pub(super) fn left_out(&self) -> &LeftOut {
+        &self.left_out
     }
 
     /// Whether `drive` is in service on this server.
@@ -152,6 +156,10 @@ impl LocalDrives {
             .filter_map(|(id, local)| Some((*id, local.refused_media.borrow().clone()?)));
         report.drives.refused_media = refused.collect();
         report.drives.written_per_day = self.daily_writes.current();
+        report.drives.devices = active
+            .iter()
+            .map(|(id, local)| (*id, local.device_name.clone()))
+            .collect();
     }
 
     /// Whether the drive at `path` is in service.
@@ -184,10 +192,12 @@ impl LocalDrives {
         }
     }
 
-    /// Marks failed the drive that `successor`, a blank device or a new drive, has replaced at the same path. The old
-    /// drive is then rebuilt without waiting for its return. The old drive goes online again if a device with its label
-    /// appears.
+    /// Marks failed the drive that the new drive `successor` has replaced at the same path. The old drive is then rebuilt
+    /// without waiting for its return. A name of the kernel's proves no replacement.
     async fn report_replaced_by(&self, successor: &LocalDrive) {
+        if names::is_unstable(&successor.path) {
+            return;
+        }
         let locations = Locations::load(&self.data_dir).await;
         let map = self.records.map();
         for drive in locations.expected_at(&map, self.records.node, &successor.path) {
@@ -241,9 +251,6 @@ impl LocalDrives {
             return self.clone().forget(drive.path.clone()).await;
         }
         weft_block::metrics::not_opened(&drive.name);
-        if known.is_none() && drive.is_blank().await {
-            return self.report_replaced_by(&drive).await;
-        }
         let locations = Locations::load(&self.data_dir).await;
         let map = self.records.map();
         let expected = locations.expected_at(&map, self.records.node, &drive.path);
@@ -254,7 +261,7 @@ impl LocalDrives {
         };
         let own = known.map(|(id, _)| id).filter(is_unserved);
         let missing = own.or(expected.iter().map(|drive| drive.id).find(is_unserved));
-        self.left_out.insert(&drive.path, missing, &error);
+        self.left_out.insert(drive.drive.path(), missing, &error);
         if let Some(id) = own {
             let (path, name) = (drive.path.clone(), drive.name.clone());
             self.failed.borrow_mut().insert(id, FailedDrive { path, name });
@@ -300,9 +307,10 @@ impl LocalDrives {
     }
 
     /// Drops a removed drive's path from the persisted list, because the device may have another use by the next start.
-    async fn forget(self: Rc<Self>, path: PathBuf) {
-        let state_file = self.data_dir.join(persisted_drives::FILE);
-        let removed = tokio::task::spawn_blocking(move || persisted_drives::forget(&state_file, &path)).await;
+    pub(super) async fn forget(self: Rc<Self>, path: PathBuf) {
+        self.left_out.remove(&path);
+        let data_dir = self.data_dir.clone();
+        let removed = tokio::task::spawn_blocking(move || persisted_drives::forget(&data_dir, &path)).await;
         if let Ok(Err(error)) = removed {
             tracing::error!(
                 "cannot persist the drive's removal; it will be opened again at the next start: {error:#}"
@@ -336,6 +344,11 @@ impl LocalDrives {
             .clone();
         local.expect_unique_label(&self.open_drives)?;
         local.expect_level(map.level)?;
+        if local.was_searched.get() {
+            expect_original(&self.records, &local, &known)
+                .await
+                .inspect_err(|_| local.retry.set(Retry::Elsewhere))?;
+        }
         local.expect_no_foreign_data().map_err(|error| {
             anyhow!(
                 "it has a label of drive {}, but {error}; if that is not needed, `weft drive add --path … \
@@ -527,7 +540,9 @@ impl LocalDrives {
             tokio::task::spawn_local(async move {
                 let locations = Locations::load(&this.data_dir).await;
                 // Keep a path that exists: another device may be there, in service or not.
-                if let Some(path) = locations.path_of(uuid).filter(|path| !path.exists()) {
+                let last = locations.path_of(uuid).map(Path::to_owned);
+                let gone = tokio::task::spawn_blocking(move || last.filter(|path| !path.exists())).await;
+                if let Ok(Some(path)) = &gone {
                     let name = failed.map_or_else(|| short_name(path), |failed| failed.name);
                     weft_block::metrics::taken_out(&name);
                     this.forget(path.to_owned()).await;

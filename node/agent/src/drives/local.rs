@@ -7,13 +7,13 @@ use std::rc::Rc;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use weft_block::Device;
-use weft_block::drive::{Drive, DriveOptions, Health};
+use weft_block::drive::{Drive, DriveOptions, Health, names};
 use weft_block::label::{
     self, AuthenticationKey, ForeignData, Found, Label, LabelError, Overwrite, write_mark,
 };
 use weft_common::config::DriveConfig;
 use weft_proto::band::DriveClass;
-use weft_proto::id::{DriveId, DriveUuid, NodeId};
+use weft_proto::id::{ClusterId, DriveId, DriveUuid, NodeId};
 use weft_state::map::Cluster;
 
 use super::media::GivenMedia;
@@ -23,7 +23,11 @@ const DRIVE_NAME_BYTES_MAX: usize = 64;
 
 /// A drive of this server that is open and locked.
 pub(crate) struct LocalDrive {
+    /// The path of the drive's [entry](super::opening). [`Drive::path`] is where the device was opened.
     pub(crate) path: PathBuf,
+    pub(super) entry: DriveConfig,
+    /// The name by which an operator finds the device: a stable name, if there is one.
+    pub(super) device_name: String,
     /// The drive's name in metrics.
     pub(crate) name: String,
     pub(super) given: GivenMedia,
@@ -44,6 +48,20 @@ pub(crate) struct LocalDrive {
     pub(super) is_chosen: Cell<bool>,
     /// Whether the drive is a LUN that this server has reserved, or has found not to support reservations.
     pub(super) is_reserved: Cell<bool>,
+    /// Whether a search chose the device, and not the operator.
+    pub(super) was_searched: Cell<bool>,
+    /// What may help if the drive does not go into service. It outlives the drive.
+    pub(super) retry: Rc<Cell<Retry>>,
+}
+
+/// What may help a drive that has not gone into service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Retry {
+    Never,
+    /// Another attempt with the same device.
+    Later,
+    /// Another device with the drive's label.
+    Elsewhere,
 }
 
 /// All open local drives, in service or not.
@@ -55,11 +73,13 @@ impl LocalDrive {
     /// # Errors
     /// The drive cannot be opened, locked or read. The error names the drive.
     pub(crate) async fn open(config: &DriveConfig, name: String) -> anyhow::Result<Rc<Self>> {
-        Self::open_within(config, name, None).await
+        Self::open_at(&config.path, config, name, None).await
     }
 
-    /// As [`Self::open`]. If `directories` are given, a drive that is a file must lie under one of the directories.
-    pub(crate) async fn open_within(
+    /// As [`Self::open`], for an entry whose device is at `device`. If `directories` are given, a drive that is a file must lie
+    /// under one of the directories.
+    pub(crate) async fn open_at(
+        device: &Path,
         config: &DriveConfig,
         name: String,
         directories: Option<&[PathBuf]>,
@@ -68,8 +88,8 @@ impl LocalDrive {
             name: Some(name.clone()),
             ..DriveOptions::default()
         };
-        let drive = Drive::open_within(&config.path, options, directories).await?;
-        let context = || format!("drive {}", config.path.display());
+        let drive = Drive::open_within(device, options, directories).await?;
+        let context = || format!("drive {}", device.display());
         let given = GivenMedia::of(config)
             .with_zones(drive.zones().is_some())
             .with_context(context)?;
@@ -84,6 +104,8 @@ impl LocalDrive {
         };
         Ok(Rc::new(Self {
             path: config.path.clone(),
+            entry: config.clone(),
+            device_name: names::stable(device).display().to_string(),
             name,
             given,
             refused_media: RefCell::default(),
@@ -97,6 +119,8 @@ impl LocalDrive {
             write_mark,
             is_chosen: Cell::new(false),
             is_reserved: Cell::new(false),
+            was_searched: Cell::new(false),
+            retry: Rc::new(Cell::new(Retry::Never)),
         }))
     }
 
@@ -130,8 +154,8 @@ impl LocalDrive {
             Some(duplicate) => bail!(
                 "drive {} has the label of {}: it is a second path to that drive, or a copy of it; use \
                  only one of them",
-                self.path.display(),
-                duplicate.path.display()
+                self.drive.path().display(),
+                duplicate.drive.path().display()
             ),
         }
     }
@@ -149,6 +173,19 @@ impl LocalDrive {
         has_no_label && label::expect_empty(&self.device()).await.is_ok()
     }
 
+    pub(super) fn has_label_of(&self, cluster: ClusterId) -> bool {
+        self.label
+            .borrow()
+            .as_ref()
+            .is_ok_and(|found| found.label.cluster == cluster)
+    }
+
+    /// Runs `work` while the label cannot change.
+    pub(crate) async fn with_label_locked<T>(&self, work: impl Future<Output = T>) -> T {
+        let _guard = self.label_lock.lock().await;
+        work.await
+    }
+
     /// Size in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.device().info().bytes()
@@ -157,17 +194,13 @@ impl LocalDrive {
     /// Checks that `cluster` can use the drive. Writes nothing.
     ///
     /// # Errors
-    /// The drive is too small, or it holds another cluster's label or other data and `force` is not set.
+    /// The drive is too small or has another user, or it holds another cluster's label or other data and `force` is not set.
     pub(crate) async fn check(&self, cluster: &Cluster, force: bool) -> anyhow::Result<()> {
-        let context = || format!("drive {}", self.path.display());
-        let path = self.path.clone();
-        if let Some(device) = tokio::task::spawn_blocking(move || super::check::loop_device_of(&path)).await?
-        {
-            anyhow::bail!(
-                "{}: it is in use as /dev/{device}; detach that device, or add it instead",
-                context()
-            );
-        }
+        let context = || format!("drive {}", self.drive.path().display());
+        let is_own = self.has_label_of(cluster.id) && self.expect_no_foreign_data().is_ok();
+        super::in_use::expect_no_local_user(&self.drive, !is_own)
+            .await
+            .with_context(context)?;
         if !force {
             // Wait for a label write in flight: a half-written label would look like another program's data.
             let _guard = self.label_lock.lock().await;
@@ -366,13 +399,24 @@ fn new_label(cluster: &Cluster, class: DriveClass, bytes: u64) -> Result<Label, 
 
 /// The drive's name in metrics: its short name, or its full path if one of the `others` has the same short name. Two
 /// drives of one name would share a time series, and a healthy drive would hide a missing drive.
-pub(crate) fn metric_name<'a>(path: &Path, mut others: impl Iterator<Item = &'a Path>) -> String {
-    let short = short_name(path);
-    if others.any(|other| other != path && short_name(other) == short) {
-        path.display().to_string()
+pub(crate) fn metric_name<'a>(
+    entry: &DriveConfig,
+    others: impl IntoIterator<Item = &'a DriveConfig>,
+) -> String {
+    let short = given_name(entry);
+    if others
+        .into_iter()
+        .any(|other| other.path != entry.path && given_name(other) == short)
+    {
+        entry.path.display().to_string()
     } else {
         short
     }
+}
+
+/// The name that an entry gives its drive.
+pub(crate) fn given_name(entry: &DriveConfig) -> String {
+    entry.name.clone().unwrap_or_else(|| short_name(&entry.path))
 }
 
 /// The last component of a drive's path, without the extension for a regular file. Device names are kept whole: in
@@ -428,8 +472,9 @@ mod tests {
 
     #[test]
     fn drives_with_the_same_short_name_get_distinct_metric_names() {
-        let paths = ["/srv/a/weft.img", "/srv/b/weft.img", "/srv/b/more.img"].map(Path::new);
-        let names = paths.map(|path| metric_name(path, paths.into_iter()));
+        let entries = ["/srv/a/weft.img", "/srv/b/weft.img", "/srv/b/more.img"]
+            .map(|path| DriveConfig::new(path.into()));
+        let names = entries.each_ref().map(|entry| metric_name(entry, &entries));
         assert_eq!(names, ["/srv/a/weft.img", "/srv/b/weft.img", "more"]);
     }
 }

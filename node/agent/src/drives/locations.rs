@@ -1,5 +1,5 @@
-//! The persisted record of which drive was last in service at each path of this server. It tells which drive a blank
-//! device has replaced, and where to find a removed drive that is to be erased. It never identifies a drive: only the
+//! The persisted record of which drive was last in service at each path of this server. It tells which drive to search
+//! when a path leads elsewhere, and where to find a removed drive that is to be erased. It never identifies a drive: only the
 //! label does.
 
 use std::collections::BTreeMap;
@@ -20,12 +20,12 @@ static UPDATE_LOCK: Mutex<()> = Mutex::new(());
 
 /// The drive that was last in service at each path. A drive has one path at most.
 #[derive(Default)]
-pub(super) struct Locations(BTreeMap<PathBuf, DriveUuid>);
+pub(crate) struct Locations(BTreeMap<PathBuf, DriveUuid>);
 
 impl Locations {
     /// Reads the record. A missing or damaged file counts as empty, since each drive that goes into service is recorded
     /// again.
-    pub(super) async fn load(data_dir: &Path) -> Self {
+    pub(crate) async fn load(data_dir: &Path) -> Self {
         let file = data_dir.join(FILE);
         let read = tokio::task::spawn_blocking(move || Self::read(&file)).await;
         read.unwrap_or_default()
@@ -56,8 +56,13 @@ impl Locations {
         }
     }
 
+    /// The drive that was last in service at `path`.
+    pub(crate) fn drive_at(&self, path: &Path) -> Option<DriveUuid> {
+        self.0.get(path).copied()
+    }
+
     /// Where the drive `uuid` was last in service.
-    pub(super) fn path_of(&self, uuid: DriveUuid) -> Option<&Path> {
+    pub(crate) fn path_of(&self, uuid: DriveUuid) -> Option<&Path> {
         let mut entries = self.0.iter();
         entries.find_map(|(path, known)| (*known == uuid).then_some(path.as_path()))
     }

@@ -7,7 +7,7 @@ use weft_state::ClusterMap;
 use weft_state::map::DriveHome;
 
 use super::claims::describe_home;
-use super::local::LocalDrive;
+use super::local::{LocalDrive, Retry};
 
 /// A server, as the holder of reservations.
 #[derive(Clone, Copy)]
@@ -36,15 +36,25 @@ impl LocalDrive {
         let Some(array) = self.drive.array().filter(|_| !self.is_reserved.get()) else {
             return Ok(());
         };
-        let path = self.path.display();
+        let path = self.drive.path().display();
         let former = former.map(|node| Holder { node, ..holder }.key());
         match self
             .drive
             .reserve(holder.key(), former)
             .await
+            .inspect_err(|_| self.retry.set(Retry::Later))
             .with_context(|| format!("reserve {path}"))?
         {
             Reserved::Held => {}
+            Reserved::HeldWithoutAbort => tracing::warn!(
+                drive = %path,
+                "the array has no Preempt and Abort; only its handling of a lost session ends earlier commands"
+            ),
+            Reserved::ByAnother if !self.may_be_taken(holder.cluster).await => bail!(
+                "{path} is a LUN of {} that holds data, and another server has reserved it; if that server no longer uses it, \
+                 clear the reservation with `sg_persist`",
+                array.target
+            ),
             Reserved::ByAnother => bail!(
                 "{path} is a LUN of {} that another server has reserved; if that no longer uses it, take it with `weft drive \
                  add --force`",
@@ -88,7 +98,13 @@ impl LocalDrive {
                 describe_home(map, other)
             );
         }
-        self.reserve_lun(holder, force.then_some(holder.node)).await
+        let takes = force && self.may_be_taken(holder.cluster).await;
+        self.reserve_lun(holder, takes.then_some(holder.node)).await
+    }
+
+    /// Whether `--force` may take the LUN from another holder. A reserved LUN with data from elsewhere counts as in use.
+    async fn may_be_taken(&self, cluster: ClusterId) -> bool {
+        self.has_label_of(cluster) || self.is_blank().await
     }
 }
 

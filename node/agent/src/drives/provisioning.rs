@@ -1,40 +1,34 @@
-//! The control plane's drive handling: opens local drives at startup, and adds drives to the cluster. A local drive is
-//! labelled first, and an external drive has to pass a fencing test.
+//! Adds drives to the cluster. A local drive is labelled first, and an external drive has to pass a fencing test.
 
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Error, bail, ensure};
-use futures_util::future::join_all;
-use weft_block::drive::DriveError;
+use weft_block::drive::names;
 use weft_block::label::Label;
 use weft_client::view;
 use weft_common::config::DriveConfig;
 use weft_metadata::client::{ClientError, MetadataClient};
 use weft_proto::band::DriveClass;
 use weft_proto::grpc::admin::{AddDriveReply, AddDriveRequest, add_drive_request};
-use weft_proto::id::{DriveId, NodeId};
+use weft_proto::id::{DriveId, DriveUuid, NodeId};
 use weft_proto::media::IndirectionUnit;
 use weft_state::Command;
 use weft_state::command::{NewDrive, Refusal, Reply};
-use weft_state::map::{Cluster, ClusterMap, DriveHome};
+use weft_state::map::{Cluster, ClusterMap, DriveHome, DriveState};
 use weft_state::security::Phase;
 
 use super::claims::{ServedElsewhere, describe_home, expect_movable};
-use super::local::{LocalDrive, cluster_name, metric_name, overwrite, short_name};
+use super::local::{LocalDrive, cluster_name, given_name, metric_name, overwrite};
+use super::locations::Locations;
 use super::luns::Holder;
 use super::media::GivenMedia;
 use super::{external, persisted_drives};
 use crate::control::{ControlPlane, LEADER_TIMEOUT};
-use crate::data::DataThreadState;
 
 /// The number of reservation registrants that a local drive supports: many more than a cluster has agents.
 const REGISTRANTS_MAX: u32 = 1000;
-
-/// How long a cluster member waits for its drives at startup. A drive that opens later goes into service when it opens.
-const STARTUP_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long `weft drive add` waits for a drive to open, and again for its label to be written. Other admin requests are
 /// queued meanwhile.
@@ -43,10 +37,6 @@ const ADD_OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long `weft init` and `weft join` wait for each drive's check, and again for its label to be written. Guessed, with
 /// time for an HDD to spin up.
 const JOIN_DRIVE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Interval between attempts to open a drive that is missing or locked. A killed agent keeps its lock until the drive
-/// completes the agent's last operation.
-const OPEN_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long `weft drive add` waits for an agent that is starting.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -64,54 +54,17 @@ struct AddedDrive {
     bytes: u64,
 }
 
-impl ControlPlane {
-    /// Opens and locks the configured drives and the drives added with `weft drive add`. A drive that cannot be opened is
-    /// an error while the node is in no cluster. A member only logs the failure, because the server's other drives have
-    /// to serve.
-    pub(crate) async fn open_drives(&self) -> anyhow::Result<()> {
-        let mut configs = self.config.drives.clone();
-        let state_file = self.data_dir.join(persisted_drives::FILE);
-        let mut persisted = Vec::new();
-        for added in persisted_drives::read(&state_file)? {
-            if configs.iter().all(|config| config.path != added.path) {
-                persisted.push(added.path.clone());
-                configs.push(added);
-            }
-        }
-        let in_cluster = self.data_dir.identity()?.is_some();
-        let opened = self.data.call(async move |state| {
-            let paths: Vec<PathBuf> = configs.iter().map(|config| config.path.clone()).collect();
-            let name = |path: &Path| metric_name(path, paths.iter().map(PathBuf::as_path));
-            if in_cluster {
-                let open = |config: DriveConfig| {
-                    let name = name(&config.path);
-                    // Startup does not wait for a missing drive.
-                    let exists = config.path.exists();
-                    let listed_in = persisted.contains(&config.path).then(|| state_file.clone());
-                    let opening = open_with_retry(Rc::clone(&state), config, name, listed_in);
-                    let opening = tokio::task::spawn_local(opening);
-                    exists.then_some(opening)
-                };
-                let opening = join_all(configs.into_iter().filter_map(open));
-                if tokio::time::timeout(STARTUP_OPEN_TIMEOUT, opening).await.is_err() {
-                    let is_open = |path: &&PathBuf| state.drive(path).is_ok();
-                    let unopened: Vec<&PathBuf> = paths.iter().filter(|path| !is_open(path)).collect();
-                    tracing::error!(
-                        ?unopened,
-                        "drives did not open in time; the agent starts without them"
-                    );
-                }
-            } else {
-                for config in &configs {
-                    let drive = LocalDrive::open(config, name(&config.path)).await?;
-                    state.drives.borrow_mut().push(drive);
-                }
-            }
-            Ok(())
-        });
-        opened.await?
-    }
+/// A local device that is to be added.
+pub(super) struct Candidate {
+    /// The path that the operator has given.
+    pub(super) device: PathBuf,
+    /// The [entry](super::opening) under which the device is to serve.
+    pub(super) config: DriveConfig,
+    /// Where the device has to lie if it is a file. `None` allows any directory.
+    pub(super) directories: Option<Vec<PathBuf>>,
+}
 
+impl ControlPlane {
     /// Checks that `cluster` can use every open drive. Writes nothing.
     pub(crate) async fn check_drives(&self, cluster: &Cluster, force: bool) -> anyhow::Result<()> {
         let cluster = cluster.clone();
@@ -188,7 +141,7 @@ impl ControlPlane {
                     label,
                     media,
                     drive.drive.zones(),
-                    short_name(&drive.path),
+                    given_name(&drive.entry),
                     drive.bytes(),
                 ))
             })
@@ -243,24 +196,31 @@ impl ControlPlane {
         }
         let AddedDrive { drive, name, bytes } = match source {
             add_drive_request::Source::Path(path) => {
-                // A replacement drive at a configured path gets the settings that the agent's next start would give it.
-                let configured = self
-                    .config
-                    .drives
-                    .iter()
-                    .find(|drive| drive.path == Path::new(&path));
-                let mut config = configured
-                    .cloned()
-                    .unwrap_or_else(|| DriveConfig::new(path.into()));
+                let device = PathBuf::from(path);
+                ensure!(
+                    device.is_absolute(),
+                    "{} is not an absolute path",
+                    device.display()
+                );
+                let mut config = self.entry_for(&device, &map).await?;
                 if let Some(class) = given.class {
                     config.class = class;
                     config.detects_class = false;
                 }
                 config.indirection_unit = given.unit.or(config.indirection_unit);
-                let (node, directories) =
-                    (membership.identity.node, self.directories_for(&config.path, &map));
-                self.add_local_drive(client, &cluster, node, config, directories, request.force)
-                    .await?
+                let candidate = Candidate {
+                    directories: self.directories_for(&device, &map),
+                    device,
+                    config,
+                };
+                self.add_local_drive(
+                    client,
+                    &cluster,
+                    membership.identity.node,
+                    candidate,
+                    request.force,
+                )
+                .await?
             }
             add_drive_request::Source::ThirdParty(source) => {
                 let given = given.with_zones(false)?;
@@ -290,6 +250,61 @@ impl ControlPlane {
         })
     }
 
+    /// Returns the entry for the device at `device`: the entry of the drive that is on it, or the configured entry of a drive that
+    /// it replaces, or else a new entry with a stable name.
+    async fn entry_for(&self, device: &Path, map: &ClusterMap) -> anyhow::Result<DriveConfig> {
+        let entries = self.all_drive_configs()?;
+        let entry_at = |path: &Path| entries.iter().find(|entry| entry.path == path).cloned();
+        let locations = Locations::load(&self.config.data_dir).await;
+        let path = device.to_owned();
+        let (open, uuid, elsewhere) = self
+            .data
+            .call(async move |state| {
+                let seen = state.finder.look_at(&path).await;
+                let open = state.drive_on(&seen).map(|drive| drive.entry.clone());
+                let uuid = seen.uuid().filter(|_| names::is_unstable(&path));
+                let is_open = |uuid: &DriveUuid| {
+                    state
+                        .drives
+                        .borrow()
+                        .iter()
+                        .any(|drive| drive.uuid() == Some(*uuid))
+                };
+                let renamed = state.drive(&path).ok().filter(|drive| !drive.is_gone());
+                (
+                    open,
+                    uuid.filter(|uuid| !is_open(uuid)),
+                    renamed.map(|drive| drive.device_name.clone()),
+                )
+            })
+            .await?;
+        if let Some(entry) = open.or_else(|| entry_at(locations.path_of(uuid?)?)) {
+            return Ok(entry);
+        }
+        let entry = entry_at(device).unwrap_or_else(|| DriveConfig::new(device.to_owned()));
+        let former = locations.drive_at(device);
+        let is_former_expected =
+            view::drives(map).any(|drive| Some(drive.uuid) == former && drive.state != DriveState::Failed);
+        let is_configured = self
+            .config
+            .drives
+            .iter()
+            .any(|configured| configured.path == device);
+        let entry = if is_configured && !is_former_expected {
+            entry
+        } else {
+            entry.with_stable_path()
+        };
+        if let Some(elsewhere) = elsewhere.filter(|_| entry.path == device) {
+            bail!(
+                "the name {} belongs to a drive in service, which is now at {elsewhere}; add this device under another name, \
+                 such as a symbolic link",
+                device.display()
+            );
+        }
+        Ok(entry)
+    }
+
     /// Returns the directories under which `path`, taken from a request, must lie if it is a file. `None` allows any
     /// directory.
     pub(super) fn directories_for(&self, path: &Path, map: &ClusterMap) -> Option<Vec<PathBuf>> {
@@ -314,7 +329,8 @@ impl ControlPlane {
             };
             let id = match source {
                 add_drive_request::Source::Path(path) => {
-                    data_plane.drives().local().drive_at(Path::new(&path))
+                    let open = state.drive_on(&state.finder.look_at(Path::new(&path)).await);
+                    open.and_then(|open| data_plane.drives().local().drive_at(&open.path))
                 }
                 add_drive_request::Source::ThirdParty(_) => external,
             };
@@ -341,12 +357,10 @@ impl ControlPlane {
         client: &MetadataClient,
         cluster: &Cluster,
         node: NodeId,
-        config: DriveConfig,
-        directories: Option<Vec<PathBuf>>,
+        candidate: Candidate,
         force: bool,
     ) -> anyhow::Result<AddedDrive> {
-        let path = config.path.clone();
-        ensure!(path.is_absolute(), "{} is not an absolute path", path.display());
+        let path = candidate.config.path.clone();
         // Wait for the data plane: its start puts all open drives into service, and would take this drive before it is
         // persisted.
         let has_started = self.data.call(async |state| {
@@ -359,7 +373,7 @@ impl ControlPlane {
         });
         ensure!(has_started.await?, "the agent is starting; try again");
         let added = self
-            .bring_into_service(client, cluster, node, config, directories, force)
+            .bring_into_service(client, cluster, node, candidate, force)
             .await;
         if added.is_err() {
             let closed = self.data.call(async move |state| {
@@ -378,13 +392,15 @@ impl ControlPlane {
         client: &MetadataClient,
         cluster: &Cluster,
         node: NodeId,
-        config: DriveConfig,
-        directories: Option<Vec<PathBuf>>,
+        candidate: Candidate,
         force: bool,
     ) -> anyhow::Result<AddedDrive> {
-        let (check, path, persisted) = (cluster.clone(), config.path.clone(), config.clone());
+        let check = cluster.clone();
+        let persisted = candidate.config.clone();
+        let path = persisted.path.clone();
         self.data
             .call(async move |state| {
+                let config = &candidate.config;
                 let data_plane = state.data_plane.borrow().clone();
                 let in_service = |path: &Path| {
                     data_plane
@@ -394,7 +410,7 @@ impl ControlPlane {
                 ensure!(
                     !in_service(&config.path),
                     "drive {} is already in service, and has not grown",
-                    config.path.display()
+                    candidate.device.display()
                 );
                 // A drive that had no label at startup is still open, and locked by this agent. Close that drive first.
                 state
@@ -403,9 +419,9 @@ impl ControlPlane {
                     .retain(|drive| drive.path != config.path);
                 let name = {
                     let open = state.drives.borrow();
-                    metric_name(&config.path, open.iter().map(|drive| drive.path.as_path()))
+                    metric_name(config, open.iter().map(|drive| &drive.entry))
                 };
-                let drive = open_and_check(config, name, directories, check, force, ADD_OPEN_TIMEOUT).await?;
+                let drive = open_and_check(candidate, name, check, force, ADD_OPEN_TIMEOUT).await?;
                 drive.expect_unique_label(&state.drives)?;
                 state.drives.borrow_mut().push(drive);
                 anyhow::Ok(())
@@ -415,13 +431,13 @@ impl ControlPlane {
             .label_drive(client, cluster, node, path.clone(), force, ADD_OPEN_TIMEOUT)
             .await?;
         // Persist the drive's path before the drive serves, or the drive could be missing after the next restart.
-        let state_file = self.data_dir.join(persisted_drives::FILE);
-        let was_listed = persisted_drives::read(&state_file)?
+        let data_dir = self.config.data_dir.clone();
+        let was_listed = persisted_drives::read(&data_dir)?
             .iter()
             .any(|known| known.path == path);
-        let listed = (state_file.clone(), path.clone());
+        let listed = (data_dir.clone(), path.clone());
         if self.config.drives.iter().all(|known| known.path != path) {
-            tokio::task::spawn_blocking(move || persisted_drives::add(&state_file, persisted)).await??;
+            tokio::task::spawn_blocking(move || persisted_drives::add(&data_dir, persisted)).await??;
         }
         let wanted = added.drive;
         let served = self
@@ -449,16 +465,20 @@ impl ControlPlane {
 
 /// Opens a drive that is being added, and checks that `cluster` can use it. Fails if that takes longer than `timeout`.
 pub(super) async fn open_and_check(
-    config: DriveConfig,
+    candidate: Candidate,
     name: String,
-    directories: Option<Vec<PathBuf>>,
     cluster: Cluster,
     force: bool,
     timeout: Duration,
 ) -> anyhow::Result<Rc<LocalDrive>> {
-    let path = config.path.clone();
+    let path = candidate.device.clone();
     let open = async move {
-        let drive = LocalDrive::open_within(&config, name, directories.as_deref()).await?;
+        let Candidate {
+            device,
+            config,
+            directories,
+        } = candidate;
+        let drive = LocalDrive::open_at(&device, &config, name, directories.as_deref()).await?;
         drive.check(&cluster, force).await?;
         anyhow::Ok(drive)
     };
@@ -492,61 +512,6 @@ async fn finish_within<T: 'static>(
             path.display()
         )
     })??
-}
-
-/// Opens a drive, retrying while it is missing or locked. Puts the drive into service if the data plane is running;
-/// otherwise the data plane does so when it starts. `listed_in` is the file of persisted drives, if the drive is listed
-/// there.
-async fn open_with_retry(
-    state: Rc<DataThreadState>,
-    config: DriveConfig,
-    name: String,
-    listed_in: Option<PathBuf>,
-) {
-    let is_open = || {
-        state
-            .drives
-            .borrow()
-            .iter()
-            .any(|drive| drive.path == config.path)
-    };
-    let mut is_reported = false;
-    let drive = loop {
-        match LocalDrive::open(&config, name.clone()).await {
-            Ok(drive) => break drive,
-            // `weft drive add` has opened the drive meanwhile.
-            Err(_) if is_open() => return,
-            Err(error) => {
-                let is_transient = match error.downcast_ref() {
-                    Some(DriveError::Locked { .. }) => true,
-                    // A device may appear after the agent has started.
-                    Some(DriveError::Open { source, .. }) => source.kind() == ErrorKind::NotFound,
-                    _ => false,
-                };
-                if !is_reported {
-                    tracing::error!("drive left out: cannot open {}: {error:#}", config.path.display());
-                    weft_block::metrics::not_opened(&name);
-                }
-                if !is_transient {
-                    return;
-                }
-                is_reported = true;
-                tokio::time::sleep(OPEN_RETRY_INTERVAL).await;
-            }
-        }
-    };
-    // List the path again: it has been dropped from the file if the drive appeared on another server meanwhile.
-    if let Some(file) = listed_in.filter(|_| is_reported)
-        && let Ok(Err(error)) =
-            tokio::task::spawn_blocking(move || persisted_drives::add(&file, config)).await
-    {
-        tracing::warn!(drive = name, "cannot persist the drive's path: {error:#}");
-    }
-    state.drives.borrow_mut().push(Rc::clone(&drive));
-    let data_plane = state.data_plane.borrow().clone();
-    if let Some(data_plane) = data_plane {
-        data_plane.drives().local().add_local_or_skip(drive).await;
-    }
 }
 
 /// Adds a drive to the cluster, or finds the drive if it was added before a crash. Returns the drive's ID and name. The

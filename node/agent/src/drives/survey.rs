@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use anyhow::{Context as _, bail};
 use weft_block::Device;
+use weft_block::drive::names;
 use weft_block::label::marks::{self, Slot};
 use weft_block::label::{self, Label};
 use weft_client::view;
@@ -20,9 +21,8 @@ use weft_state::secrets::SecretSet;
 
 use super::catalog::catalog_in;
 use super::external::{self, Target};
-use super::local::{LocalDrive, cluster_name, short_name};
-use super::persisted_drives;
-use crate::control::ControlPlane;
+use super::finder::Found;
+use super::local::{LocalDrive, cluster_name, given_name};
 use crate::data::DataThreadState;
 use crate::recover::protocol::{DriveReport, LabelReport};
 
@@ -34,16 +34,6 @@ pub(crate) struct SurveyedExternal {
     _controller: Rc<Controller>,
 }
 
-impl ControlPlane {
-    /// Returns the configured drives, and those that were added with `weft drive add`.
-    pub(crate) fn all_drive_configs(&self) -> anyhow::Result<Vec<DriveConfig>> {
-        let configured = &self.config.drives;
-        let mut added = persisted_drives::read(&self.data_dir.join(persisted_drives::FILE))?;
-        added.retain(|added| configured.iter().all(|config| config.path != added.path));
-        Ok(configured.iter().cloned().chain(added).collect())
-    }
-}
-
 impl DataThreadState {
     /// Describes the local drives of the node called `node`. Those of `configs` that the agent has left out are opened for
     /// this: outdated metadata does not know the drives that were added after it.
@@ -53,7 +43,7 @@ impl DataThreadState {
         for config in configs {
             let drive = match self.drive(&config.path) {
                 Ok(drive) => Ok(drive),
-                Err(_) => LocalDrive::open(&config, short_name(&config.path))
+                Err(_) => LocalDrive::open(&config, given_name(&config))
                     .await
                     .inspect(|drive| self.reopened.borrow_mut().push(Rc::clone(drive))),
             };
@@ -73,10 +63,32 @@ impl DataThreadState {
                     .await?;
                 describe(&drive.device(), &found.label, drive.drive.zones()).await
             };
-            let label = label.await;
+            let mut label = label.await;
+            if label.is_err() && names::is_unstable(&config.path) {
+                let mut others = self.finder.search(true).await;
+                let is_open = |found: &Found| {
+                    self.drives
+                        .borrow()
+                        .iter()
+                        .any(|drive| drive.drive.identity() == found.identity)
+                };
+                others.retain(|found| found.contents.uuid().is_some() && !is_open(found));
+                let devices = Vec::from_iter(
+                    others
+                        .iter()
+                        .map(|found| names::stable(&found.device).display().to_string()),
+                );
+                if !devices.is_empty() {
+                    let hint = format!(
+                        "its name may have changed, and {} has a label; correct the configuration first",
+                        devices.join(", ")
+                    );
+                    label = label.map_err(|error| anyhow::anyhow!("{error:#}; {hint}"));
+                }
+            }
             reports.push(DriveReport {
                 location: config.path.display().to_string(),
-                name: cluster_name(node, &short_name(&config.path)),
+                name: cluster_name(node, &given_name(&config)),
                 label: label.map_err(|error| format!("{error:#}")),
             });
         }

@@ -20,10 +20,10 @@ use weft_state::command::{NewDrive, NewNode, Reply};
 use weft_state::map::{Cluster, ClusterMap, DriveHome, DriveState, Settings, member};
 use weft_state::{Command, Level};
 
-use super::local::{LocalDrive, OpenDrives};
-use super::provisioning::{label_within, open_and_check};
+use super::local::LocalDrive;
+use super::provisioning::{Candidate, label_within, open_and_check};
 use crate::cluster_keys::ClusterKeys;
-use crate::data::{DataPlane, DataPlaneOptions, random_reservation_key};
+use crate::data::{DataPlane, DataPlaneOptions, DataThreadState, random_reservation_key};
 
 /// Only a defect takes this long.
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -51,6 +51,14 @@ fn cluster() -> Cluster {
     }
 }
 
+fn candidate(config: &DriveConfig) -> Candidate {
+    Candidate {
+        device: config.path.clone(),
+        config: config.clone(),
+        directories: None,
+    }
+}
+
 fn blank_drive(directory: &Path) -> DriveConfig {
     let path = directory.join("drive.img");
     std::fs::File::create(&path).unwrap().set_len(128 << 20).unwrap();
@@ -61,7 +69,7 @@ fn blank_drive(directory: &Path) -> DriveConfig {
 fn adding_a_drive_that_hangs_times_out_and_can_be_repeated() {
     let directory = tempfile::tempdir().unwrap();
     let config = blank_drive(directory.path());
-    let open = |timeout| open_and_check(config.clone(), "drive".into(), None, cluster(), false, timeout);
+    let open = |timeout| open_and_check(candidate(&config), "drive".into(), cluster(), false, timeout);
     let runtime = Builder::new_current_thread()
         .enable_all()
         .max_blocking_threads(1)
@@ -94,16 +102,7 @@ fn adding_a_drive_that_hangs_times_out_and_can_be_repeated() {
 fn a_label_that_is_written_too_late_is_finished_under_the_lock_and_then_found() {
     let directory = tempfile::tempdir().unwrap();
     let config = blank_drive(directory.path());
-    let open = || {
-        open_and_check(
-            config.clone(),
-            "drive".into(),
-            None,
-            cluster(),
-            false,
-            TEST_TIMEOUT,
-        )
-    };
+    let open = || open_and_check(candidate(&config), "drive".into(), cluster(), false, TEST_TIMEOUT);
     run(&LocalRuntime::new().unwrap(), async {
         let drive = open().await.unwrap();
         // A paused clock jumps to the timeout as soon as the task waits for the drive.
@@ -201,7 +200,7 @@ async fn start_data_plane(
         security: Default::default(),
         cluster_keys: ClusterKeys::start(Default::default()),
     };
-    DataPlane::start(options, OpenDrives::default(), &[])
+    DataPlane::start(options, &DataThreadState::default())
         .await
         .unwrap()
 }

@@ -26,7 +26,7 @@ fn add(agents: &Agents, path: &Path) -> serde_json::Value {
 }
 
 #[test]
-fn a_drive_that_was_swapped_for_a_blank_one_is_failed_until_its_label_returns() {
+fn a_blank_device_fails_no_drive_until_it_is_added_in_its_place() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 3, 128);
     let subnqn = volume_with(&agents, "v", "16MiB", "2+1");
@@ -42,11 +42,18 @@ fn a_drive_that_was_swapped_for_a_blank_one_is_failed_until_its_label_returns() 
     agents
         .wait_until("the agent serves", |agents| serves(agents, "n3"))
         .unwrap();
-    wait_for_state(&agents, "n3-drive1", "failed");
+    wait_for_state(&agents, "n3-drive1", "offline");
+    let advises = |agents: &Agents| {
+        String::from_utf8_lossy(&agents.weft(&["health"]).unwrap().stdout).contains("it has no label")
+    };
+    agents
+        .wait_until("health names the blank device", advises)
+        .unwrap();
+    assert_eq!(listed(&agents, "n3-drive1")["state"], "offline");
 
     assert_eq!(add(&agents, &path), "n3-drive1-2");
     wait_for_state(&agents, "n3-drive1-2", "online");
-    assert_eq!(listed(&agents, "n3-drive1")["state"], "failed");
+    wait_for_state(&agents, "n3-drive1", "failed");
 
     assert_eq!(add(&agents, &aside), "n3-drive1");
     wait_for_state(&agents, "n3-drive1", "online");
@@ -79,7 +86,7 @@ fn a_drive_is_offline_while_its_path_is_taken_and_failed_once_a_new_one_is_added
     wait_for_state(&agents, "n3-more", "online");
     wait_for_state(&agents, "n3-drive1", "offline");
 
-    // The second drive is replaced by a used disk, at a path that its name does not tell.
+    // The second drive goes too, and a used disk is added at the path that was configured for the first drive.
     agents.kill(2).unwrap();
     fs::rename(&more, &path).unwrap();
     agents.start(2).unwrap();
@@ -92,7 +99,8 @@ fn a_drive_is_offline_while_its_path_is_taken_and_failed_once_a_new_one_is_added
     agents
         .weft_ok(&["drive", "add", "--agent", control, "--path", path, "--force"])
         .unwrap();
-    wait_for_state(&agents, "n3-more", "failed");
+    wait_for_state(&agents, "n3-drive1", "failed");
+    assert_eq!(listed(&agents, "n3-more")["state"], "offline");
 }
 
 #[test]

@@ -48,6 +48,7 @@ fn a_bundle_has_every_agents_log_and_no_secret_and_needs_no_leader() {
     expect_refusal(&agents, &command, 1, "it exists");
     let files = unpack(&whole);
     assert!(files["events.json"].contains("volume_created") && files["versions.json"].contains("level"));
+    assert!(files["doctor.json"].contains("drive_sync"));
     let log_of = |index: usize| format!("agents/{}.log", agents.list[index].config.name);
     let logs = [0, 1, 2].map(log_of);
     for (agent, log) in agents.list.iter().zip(&logs) {

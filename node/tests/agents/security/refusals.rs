@@ -150,6 +150,7 @@ fn every_caller_without_the_right_is_refused_logged_and_counted() {
         "AttachGuest",
         "DetachGuest",
         "Recover",
+        "Examine",
     ];
     let members = [
         "Session",

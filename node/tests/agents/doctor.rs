@@ -1,0 +1,120 @@
+//! `weft doctor`.
+
+use std::fs;
+use std::os::unix::fs::FileExt as _;
+
+use serde_json::Value;
+use weft_node::local_cluster::Agents;
+
+use crate::common::{agents, expect_refusal, folder, secure_cluster};
+use crate::security::create_credential;
+
+/// Returns the findings. The exit code must follow the verdict, which depends on this machine's speed and limits.
+fn doctor(agents: &Agents, arguments: &[&str]) -> Vec<Value> {
+    let output = agents.weft(&[&["--json", "doctor"], arguments].concat()).unwrap();
+    let diagnosis: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let code = ["ok", "warning", "error"]
+        .iter()
+        .position(|verdict| diagnosis["verdict"] == *verdict);
+    assert_eq!(output.status.code(), code.map(|code| code as i32), "{output:?}");
+    let findings = diagnosis["findings"].as_array().unwrap().clone();
+    assert!(
+        findings
+            .iter()
+            .all(|finding| finding["action"].is_null() == (finding["verdict"] == "ok"))
+    );
+    findings
+}
+
+fn matching<'a>(findings: &'a [Value], check: &str, text: &str) -> Vec<&'a Value> {
+    let is_match =
+        |finding: &&Value| finding["check"] == check && finding["message"].as_str().unwrap().contains(text);
+    findings.iter().filter(is_match).collect()
+}
+
+#[test]
+fn servers_are_examined_before_init_and_no_drive_changes() {
+    let folder = folder();
+    let agents = agents(folder.path(), 2, 66);
+    let paths = [0, 1].map(|index| agents.list[index].config.drives[0].path.clone());
+    let used = fs::File::options().write(true).open(&paths[1]).unwrap();
+    used.write_all_at(b"a file system", 0).unwrap();
+    let before = paths.each_ref().map(|path| fs::read(path).unwrap());
+    let is_up = |agents: &Agents| {
+        agents.weft(&["doctor", "--no-bandwidth"]).is_ok_and(|output| {
+            String::from_utf8_lossy(&output.stdout).contains("on 2 servers")
+                && !String::from_utf8_lossy(&output.stdout).contains("not examined")
+        })
+    };
+    agents.wait_until("both agents reply", is_up).unwrap();
+
+    let findings = doctor(&agents, &[]);
+    for check in [
+        "kernel",
+        "modules",
+        "io_uring",
+        "open_files",
+        "locked_memory",
+        "data_dir",
+        "clock",
+        "latency",
+        "bandwidth",
+    ] {
+        assert_eq!(matching(&findings, check, "").len(), 2, "{check}: {findings:#?}");
+    }
+    assert_eq!(
+        matching(&findings, "port", "takes small and large frames").len(),
+        2
+    );
+    assert_eq!(
+        matching(&findings, "drive_sync", "a durable write")[0]["server"],
+        "n1"
+    );
+    assert_eq!(matching(&findings, "drive_sync", "a flush")[0]["server"], "n2");
+    let contents = matching(&findings, "drive", "contents");
+    assert_eq!(
+        [&contents[0]["verdict"], &contents[1]["verdict"]],
+        ["ok", "warning"]
+    );
+
+    let file = folder.path().join("n1/agent.toml");
+    let alone = doctor(&agents, &["--config", file.to_str().unwrap()]);
+    assert_eq!(
+        matching(&alone, "drive", "is in use").len(),
+        1,
+        "the agent has locked the drive"
+    );
+    assert!(paths.each_ref().map(|path| fs::read(path).unwrap()) == before);
+    agents
+        .weft_ok(&["init", "--name", "c", "--agent", &agents.control_addresses()[0]])
+        .unwrap();
+}
+
+#[test]
+fn a_cluster_is_examined_through_one_agent_and_only_by_an_administrator() {
+    let folder = folder();
+    let mut agents = secure_cluster(folder.path(), 3, 66);
+    let reader = create_credential(&agents, "reader", &["--role", "read-only"]);
+    expect_refusal(&agents, &format!("--credential {reader} doctor"), 4, "Examine");
+    fs::write(folder.path().join("n2/agent.toml"), "nmae = 1").unwrap();
+    agents.kill(2).unwrap();
+    let findings = doctor(
+        &agents,
+        &["--no-bandwidth", "--cluster", &agents.control_addresses()[0]],
+    );
+    assert_eq!(
+        matching(&findings, "configuration", "cannot start")[0]["server"],
+        "n2"
+    );
+    assert_eq!(
+        matching(&findings, "agent", "not examined")[0]["verdict"],
+        "error"
+    );
+    assert_eq!(
+        matching(&findings, "drive_sync", "a flush").len(),
+        2,
+        "{findings:#?}"
+    );
+    assert_eq!(matching(&findings, "latency", "").len(), 2);
+    assert!(matching(&findings, "bandwidth", "").is_empty());
+}
