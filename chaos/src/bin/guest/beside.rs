@@ -12,7 +12,7 @@ use weft_chaos::guest;
 const AT_ONCE: usize = 2;
 
 /// These move their data through agents on emulated CPUs, which never wait. Beside another test they miss their timeouts.
-const ALONE: [&str; 3] = ["zns", "null-blk", "rdma"];
+const ALONE: [&str; 4] = ["zns", "null-blk", "rdma", "frozen-queue"];
 
 /// Runs each of the tests in a process of its own, and answers which of them failed. Their lines begin with their names.
 ///

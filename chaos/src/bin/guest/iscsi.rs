@@ -9,7 +9,7 @@ const SETUP: [&str; 16] = [
     "PATH=$TOOLS/bin:$PATH IQN=iqn.2026-11.io.weft.test:array LIO=/sys/kernel/config/target",
     "mkdir -p /var/target/pr /etc/iscsi /var/lib/iscsi /run/lock && echo root:x:0:0::/:/bin/sh > /etc/passwd",
     "for module in $(cat $TOOLS/lib/modules/order); do insmod $TOOLS/lib/modules/$module; done; TPG=$LIO/iscsi/$IQN/tpgt_1",
-    "store() { mkdir -p $1 && echo fd_dev_name=/tmp/lun$2,fd_dev_size=167772160 > $1/control && echo 1 > $1/enable; }",
+    "store() { mkdir -p $1 && echo fd_dev_name=/tmp/lun$2,fd_dev_size=167772160 > $1/control && echo 1 > $1/enable && echo 1 > $1/attrib/emulate_tpu; }",
     "lun() { store $LIO/core/fileio_0/d$1 $1 && mkdir -p $TPG/lun/lun_$1 && ln -s $LIO/core/fileio_0/d$1 $TPG/lun/lun_$1/d; }",
     "lun 0 && lun 1 && mkdir $TPG/np/127.0.0.1:3260 && cd $TPG/attrib && echo 0 > authentication && echo 1 > generate_node_acls",
     "echo 1 > cache_dynamic_acls && echo 0 > demo_mode_write_protect && echo 1 > $TPG/enable && cd /tmp",
@@ -78,8 +78,9 @@ fn run(guest: &mut Shell) -> anyhow::Result<()> {
     let compare = "rm -f copy && wait_for weft volume export v copy && cmp image copy";
     guest.run(compare)?;
 
-    // As after a reboot, the session is another one.
-    guest.run("stop a && node a --logout && rm /dev/a0 && start a && sleep 5 && login a && sleep 5")?;
+    // As after a reboot, the session is another one, and the LUN's former name is gone.
+    guest.run("stop a && node a --logout && node b --logout && rm /dev/a0 /dev/b0 && start a && sleep 5 && wait_for node a --login")?;
+    guest.run("wait_for grep -q 'found by its label' /tmp/a.log && login b && name a 0")?;
     guest.run("has_returned() { is_online a && dd if=/dev/a0 of=/dev/null count=1 && is_whole; }; wait_for has_returned")?;
     guest.run(compare)?;
 
@@ -91,7 +92,10 @@ fn run(guest: &mut Shell) -> anyhow::Result<()> {
     )?;
     guest.run(&format!("{add} /dev/b0 --force && wait_for is_online b"))?;
     expect_write_refused(guest, "/dev/a0")?;
-    guest.run(compare).map(drop)
+    guest.run(compare)?;
+
+    // The target refuses discards although it has announced them.
+    guest.run("stop b; echo 0 > $LIO/core/fileio_0/d1/attrib/emulate_tpu && weft drive check --path /dev/b1 --write").map(drop)
 }
 
 fn expect_refusal(guest: &mut Shell, command: &str, text: &str) -> anyhow::Result<()> {

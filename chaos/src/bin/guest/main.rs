@@ -24,18 +24,23 @@
 //! - `iscsi`: agents in a guest use LUNs of LIO: reservations, an outage in mid-write, a new session and a forced move.
 //! - `zns`, `null-blk`: agents in a guest use zoned drives through a restart, a rebuild, `weft recover` and an erasure.
 //! - `rdma`: agents in a guest serve Linux's host over Soft-RoCE while an owner is killed, and use nvmet-rdma as a drive.
+//! - `debian`: the package is installed as the manual says, on several kinds of NVMe drive, which are reset, pulled and reordered.
+//! - `protection`, `frozen-queue`: an agent in a guest has a drive with protection information, and a drive that hangs.
 //! - `smart`: an agent in a guest reports the SMART data of an NVMe drive.
 //!
-//! `guest PATH-OF-WEFT NAME…` runs only the named tests.
+//! `guest PATH-OF-WEFT NAME…` runs only the named tests. `GUEST_KERNEL=6.1` or `6.12` selects an older kernel.
 
 mod adapter;
 mod authentication;
 mod beside;
 mod boot;
 mod csi;
+mod debian;
+mod drive_faults;
 mod follow;
 mod iscsi;
 mod network;
+mod nvme;
 mod ocfs2;
 mod power;
 mod rdma;
@@ -66,7 +71,8 @@ const GUEST_HOSTNQN: &str = "nqn.2014-08.org.nvmexpress:uuid:6b1f2c3d-0000-4000-
 type Test = fn(&Path) -> anyhow::Result<()>;
 
 /// The name, title and function of each test. The longest tests come first, so that none is left to run alone at the end.
-const TESTS: [(&str, &str, Test); 22] = [
+const TESTS: [(&str, &str, Test); 25] = [
+    ("debian", "the package on Debian 12", debian::test),
     ("zns", "ZNS drives with zones of a real size", zoned::zns),
     ("null-blk", "small zones that fill up", zoned::null_blk),
     ("rdma", "NVMe over Soft-RoCE", rdma::test),
@@ -112,12 +118,22 @@ const TESTS: [(&str, &str, Test); 22] = [
     ("follow", "a volume that follows its guest", follow::test),
     ("host", "the Linux kernel as a host", linux_is_a_host),
     ("tls", "the Linux kernel as a host with TLS", tls::test),
+    (
+        "protection",
+        "a drive with protection information",
+        drive_faults::protection,
+    ),
+    (
+        "frozen-queue",
+        "a drive that hangs beside a healthy drive",
+        drive_faults::hang,
+    ),
     ("smart", "an agent reads a drive's SMART data", smart::test),
 ];
 
-/// This test runs only if it is named. Its three agents share two emulated CPUs, where unoptimised builds miss their
+/// These tests run only if they are named. Their three agents share emulated CPUs, where unoptimised builds miss their
 /// heartbeats.
-const NEEDS_OPTIMISED_BINARY: &str = "rdma";
+const NEED_OPTIMISED_BINARY: [&str; 2] = ["rdma", "debian"];
 
 fn main() -> anyhow::Result<()> {
     let mut arguments = std::env::args_os().skip(1);
@@ -136,7 +152,7 @@ fn main() -> anyhow::Result<()> {
     let kernel = guest::prepare()?;
     let mut tests = TESTS.to_vec();
     if wanted.is_empty() {
-        tests.retain(|(name, ..)| *name != NEEDS_OPTIMISED_BINARY);
+        tests.retain(|(name, ..)| !NEED_OPTIMISED_BINARY.contains(name));
     } else {
         tests.retain(|(name, ..)| wanted.iter().any(|wanted| wanted == name));
     }

@@ -31,14 +31,17 @@ pub(super) fn test(program: &Path) -> anyhow::Result<()> {
     let mut guest = Shell::start("guest", &variables, &Drives::default(), Some(program))?;
     guest.wait()?;
     SETUP.iter().try_for_each(|line| guest.run(line).map(drop))?;
-    let steps = [
+    let mut steps = vec![
         form_cluster,
         linux_is_a_host,
         an_owner_and_a_link_are_lost,
         an_adapter_connects,
-        a_host_authenticates_and_mounts,
-        nvmet_is_a_drive,
+        a_host_mounts,
     ];
+    // Debian 12's host has no DH-HMAC-CHAP, and nvmet has reservations from Linux 6.13 on.
+    if std::env::var_os("GUEST_KERNEL").is_none() {
+        steps.extend([a_host_authenticates, nvmet_is_a_drive]);
+    }
     let result = steps.iter().try_for_each(|step| step(&mut guest));
     if result.is_err() {
         guest.run("tail -n 25 a.log b.log c.log; dmesg | tail -n 25; weft health; true")?;
@@ -123,13 +126,18 @@ fn an_adapter_connects(guest: &mut Shell) -> anyhow::Result<()> {
         .map(drop)
 }
 
-fn a_host_authenticates_and_mounts(guest: &mut Shell) -> anyhow::Result<()> {
-    guest.run("weft host secret generate $HOST --dhchap --mutual > /dev/null && weft volume create m --pool p --size 64MiB")?;
+fn a_host_authenticates(guest: &mut Shell) -> anyhow::Result<()> {
+    guest.run("weft host secret generate $HOST --dhchap --mutual > /dev/null")?;
     guest.run("weft volume attach m --host $HOST --transport rdma | grep -m1 '^nvme' > secret.sh && wait_for sh secret.sh")?;
     guest.run("has_paths rdma 1 && dmesg | grep 'controller authenticated' && nvme disconnect-all")?;
     guest.run(
         "sed 's/ --dhchap.*//' secret.sh > plain.sh && ! sh plain.sh && weft volume detach m --host $HOST",
     )?;
+    guest.run("weft volume mount m /mnt/m --transport rdma && cmp image /mnt/m/image && weft volume unmount m /mnt/m").map(drop)
+}
+
+fn a_host_mounts(guest: &mut Shell) -> anyhow::Result<()> {
+    guest.run("weft volume create m --pool p --size 64MiB")?;
     guest.run(
         "weft volume mount m /mnt/m --mkfs ext4 --transport rdma && has_paths rdma 3 && has_paths tcp 0",
     )?;

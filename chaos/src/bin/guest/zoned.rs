@@ -18,7 +18,8 @@ const SETUP: [&str; 6] = [
 /// The image and both fast drives are files in the guest's memory, beside the agents.
 const MEMORY: [&str; 2] = ["-m", "3072"];
 
-/// Zones as on a common ZNS drive, so that chunks have 1 GiB. The volume reaches rows beyond 16 bits.
+/// Zones as on a common ZNS drive, so that chunks have 1 GiB. The volume reaches rows beyond 16 bits. A command has
+/// 128 KiB at most, which is less than a shard.
 pub(super) fn zns(program: &Path) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let mut options = Vec::new();
@@ -29,7 +30,7 @@ pub(super) fn zns(program: &Path) -> anyhow::Result<()> {
             "-drive".to_owned(),
             format!("file={},id=z{index},if=none,format=raw,discard=unmap,cache=unsafe", path.display()),
             "-device".to_owned(),
-            format!("nvme,serial=z{index},id=c{index}"),
+            format!("nvme,serial=z{index},id=c{index},mdts=5"),
             "-device".to_owned(),
             format!(
                 "nvme-ns,bus=c{index},drive=z{index},logical_block_size=4096,physical_block_size=4096,zoned=on,\
