@@ -98,7 +98,10 @@ fn only_a_removed_drive_with_its_own_label_is_erased() {
     agents
         .wait_until("the agent serves", |agents| serves(agents, "n1"))
         .unwrap();
+    expect_refusal(&agents, second, None, "in use by another process");
+    drop(file);
     let erased = erase(&agents, second, None).unwrap();
+    let file = fs::File::open(&path).unwrap();
     assert_eq!(
         (erased.erased_bytes, erased.total_bytes),
         (DRIVE_BYTES, DRIVE_BYTES)

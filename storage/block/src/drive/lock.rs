@@ -60,8 +60,8 @@ pub(super) fn is_open_elsewhere(file: impl AsFd) -> bool {
     const LOCAL_FILE_SYSTEMS: [u32; 5] = [0xef53, 0x5846_5342, 0x9123_683e, 0x0102_1994, 0x2fc1_2fc1];
     let is_local =
         rustix::fs::fstatfs(&file).is_ok_and(|found| LOCAL_FILE_SYSTEMS.contains(&(found.f_type as u32)));
-    // SAFETY: these commands take an integer.
     let set = |command, value: libc::c_int| {
+        // SAFETY: these commands take an integer.
         checked(unsafe { libc::fcntl(file.as_fd().as_raw_fd(), command, value) })
     };
     // An open during the lease sends a signal. The default, SIGIO, would end this process, and SIGURG is ignored.
