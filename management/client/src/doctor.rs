@@ -1,7 +1,7 @@
 //! `weft doctor`: has each agent examine its server and its links, and compares their clocks.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
@@ -14,7 +14,7 @@ use weft_proto::grpc::admin::ExamineRequest;
 use weft_proto::grpc::admin::admin_client::AdminClient;
 use weft_state::time::SKEW_SECONDS_MAX;
 
-use crate::doctor_protocol::{Description, Ports, Step};
+use crate::doctor_protocol::{Description, Ports, Step, unix_ms};
 use crate::{Client, Error, ErrorKind, Result, agent, validate};
 
 /// The time for an agent to describe itself, and for any other step. An agent limits each of its own checks to less.
@@ -284,7 +284,7 @@ impl Client {
         let description: Description =
             call(&address, admin.clone(), &Step::Describe, DESCRIBE_TIMEOUT).await?;
         let clock_error_ms = sent.elapsed().as_millis() as i64 / 2;
-        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64;
+        let now = unix_ms().cast_signed();
         Ok(Patient {
             clock_offset_ms: description
                 .unix_ms

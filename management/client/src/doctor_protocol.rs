@@ -1,8 +1,16 @@
 //! The messages of the call `Examine`, which performs the steps of `weft doctor` on an agent.
 
 use std::collections::BTreeMap;
+use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
+
+/// Returns this machine's clock, in milliseconds since 1970.
+#[expect(clippy::disallowed_methods, reason = "the doctor compares the times of day")]
+#[must_use]
+pub fn unix_ms() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+}
 
 /// One step. The reply to [`Step::Describe`] is a [`Description`], and the reply to any other step is a list of findings.
 #[derive(Clone, Debug, Serialize, Deserialize)]

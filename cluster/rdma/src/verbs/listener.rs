@@ -62,10 +62,12 @@ impl Drop for VerbsListener {
             return;
         };
         while let Ok(event) = listening.try_event() {
+            if event.kind != event::CONNECT_REQUEST {
+                continue;
+            }
             // SAFETY: as in `poll_request`.
-            if event.kind == event::CONNECT_REQUEST
-                && let Ok(mut id) = unsafe { ConnectionId::adopt(self.library, event.id, &self.rejection) }
-            {
+            let adopted = unsafe { ConnectionId::adopt(self.library, event.id, &self.rejection) };
+            if let Ok(mut id) = adopted {
                 id.reject(&self.rejection);
             }
         }

@@ -3,13 +3,13 @@
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tonic::Status;
-use weft_client::doctor_protocol::{Description, Ports, Step};
+use weft_client::doctor_protocol::{Description, Ports, Step, unix_ms};
 use weft_client::{Finding, Verdict};
 use weft_common::config::Config;
 use weft_common::data_thread::DataThread;
@@ -99,7 +99,7 @@ impl Examiner {
                 quic: endpoints.quic,
             },
             process: self.process,
-            unix_ms: SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
+            unix_ms: unix_ms(),
             members: map
                 .nodes
                 .values()
