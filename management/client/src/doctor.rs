@@ -216,7 +216,8 @@ impl Client {
             .iter()
             .chain(&options.agents)
             .map(|address| (address.clone(), address.clone()));
-        let (mut patients, mut errors) = (Vec::new(), Vec::new());
+        let mut patients = Vec::new();
+        let mut errors = Vec::new();
         self.admit(given.collect(), &mut patients, &mut errors).await;
         if patients.is_empty() {
             let cause = errors

@@ -1,5 +1,5 @@
-//! The checks of `weft doctor` that run on one server. An agent runs them itself, since its limits and its sandbox are not those
-//! of an operator's shell.
+//! The checks of `weft doctor` that run on one server. The agent runs the checks, since an operator's shell has other limits
+//! and no sandbox.
 
 mod drives;
 pub(crate) mod links;

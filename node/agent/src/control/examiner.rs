@@ -109,7 +109,8 @@ impl Examiner {
     }
 
     async fn examine_server(&self) -> Vec<Finding> {
-        let (config, file) = (self.config.clone(), self.config_file.clone());
+        let config = self.config.clone();
+        let file = self.config_file.clone();
         let examined = self
             .data
             .call(async move |state| doctor::examine_server(&config, file, Some(&state)).await);

@@ -37,7 +37,8 @@ impl LeftOut {
         let mut devices = self.devices.borrow_mut();
         devices.retain(|_, device| device.drive.is_none_or(&is_missing));
         if !devices.is_empty() && !self.is_looking.replace(true) {
-            let (this, mut gone) = (Rc::clone(self), Vec::from_iter(devices.keys().cloned()));
+            let this = Rc::clone(self);
+            let mut gone = Vec::from_iter(devices.keys().cloned());
             tokio::task::spawn_local(async move {
                 let looked = tokio::task::spawn_blocking(move || {
                     gone.retain(|path| !path.exists());

@@ -168,7 +168,10 @@ impl Opener {
 
     /// Stops expecting the entry's drive if it was missing and has been removed from the cluster. Returns whether it has.
     async fn drop_if_removed(&self, locations: &Locations) -> bool {
-        let (Some(data_plane), Some(uuid)) = (self.data_plane(), locations.drive_at(&self.entry.path)) else {
+        let Some(data_plane) = self.data_plane() else {
+            return false;
+        };
+        let Some(uuid) = locations.drive_at(&self.entry.path) else {
             return false;
         };
         let map = data_plane.map();
@@ -321,7 +324,8 @@ impl Opener {
         }
         // The entry has been dropped from the file if the drive appeared on another server meanwhile.
         if self.is_persisted && self.logged.is_some() {
-            let (data_dir, entry) = (self.data_dir.clone(), self.entry.clone());
+            let data_dir = self.data_dir.clone();
+            let entry = self.entry.clone();
             if let Ok(Err(error)) =
                 tokio::task::spawn_blocking(move || persisted_drives::add(&data_dir, entry)).await
             {

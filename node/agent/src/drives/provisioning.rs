@@ -250,8 +250,8 @@ impl ControlPlane {
         })
     }
 
-    /// Returns the entry for the device at `device`: the entry of the drive that is on it, or the configured entry of a drive that
-    /// it replaces, or else a new entry with a stable name.
+    /// Returns the entry for the device at `device`: the entry of the drive on that device, or the configured entry of a drive that
+    /// the device replaces, or else a new entry with a stable name.
     async fn entry_for(&self, device: &Path, map: &ClusterMap) -> anyhow::Result<DriveConfig> {
         let entries = self.all_drive_configs()?;
         let entry_at = |path: &Path| entries.iter().find(|entry| entry.path == path).cloned();

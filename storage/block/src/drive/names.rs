@@ -83,9 +83,9 @@ pub enum Identity {
     Device(u64),
     /// Any other file.
     File {
-        /// The number of its file system.
+        /// The device number of the file system.
         device: u64,
-        /// Its number in that file system.
+        /// The file's number in that file system.
         inode: u64,
     },
 }
