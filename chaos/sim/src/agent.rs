@@ -43,7 +43,7 @@ use super::steps::Step;
 /// The interval at which an agent polls the health of a local drive.
 const HEALTH_LOOK: Duration = Duration::from_millis(100);
 
-/// The cache is small, so that runs also evict blocks.
+/// The size of the cache for blocks of clones' bases. It is small, so that runs also evict blocks.
 const BASE_CACHE_BYTES: usize = 64 << 10;
 
 /// One agent process, from its start to its end.
@@ -333,8 +333,8 @@ impl Agent {
         }
     }
 
-    /// Reports the unreachable nodes that have no drives, which only probes can reveal. Nodes with drives are judged by
-    /// their drives alone, as with QUIC.
+    /// Reports the unreachable nodes that have no drives, which only probes can reveal. Nodes with drives get no probe
+    /// result, as with QUIC, and are judged by their drives alone.
     fn probe_nodes_without_drives(&self) -> BTreeMap<NodeId, fitness::Link> {
         let cluster = &self.cluster;
         let mut nodes = cluster.nodes();

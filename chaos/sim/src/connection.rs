@@ -1,10 +1,11 @@
-//! Connections that last: from a host to an agent, and from an agent to the owner that it forwards to.
+//! Long-lived simulated connections: from a host to an agent, and from a forwarder to a volume's owner.
 //!
-//! What is sent on one arrives in order or not at all, late if the wire loses it, and lies in the socket of the
-//! receiving process until that runs. It may outlive its sender. The sender sends a Keep Alive half of a timeout after
-//! the last thing that it sent and got an answer to; when one is not answered for a whole timeout it gives the
-//! connection up, and with it every command that has no answer. What the receiving side makes of what it reads, and of
-//! silence, is in [`super::association`].
+//! Requests arrive in order or not at all, and arrive late if the network drops them. A request waits in the receiver's
+//! socket until the receiving process runs, and may outlive its sender.
+//!
+//! The sender sends a Keep Alive half a keep-alive timeout after it sent the latest request that has completed. If the Keep
+//! Alive does not complete within a whole timeout, the sender resets the connection and abandons every command in flight.
+//! [`super::association`] has the receiver's handling of requests and of the keep-alive timer.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -31,31 +32,31 @@ use super::process::Process;
 /// How long a host waits for a connection to be established.
 const HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the other side says to a command.
+/// The completion of a command.
 pub(super) type Answered = Result<Bytes, BlockError>;
 
-/// Something that is sent.
+/// A message from the sender to the receiver.
 pub(super) enum Request {
     KeepAlive,
     Command(HostCommand),
-    /// Nothing follows. What a kernel sends for a process that has ended.
+    /// The end of the stream, which a kernel sends for a process that has ended.
     End,
 }
 
-/// The receiving end, in the kernel of a server.
+/// The receiving end of a connection, in the kernel of a server.
 pub(super) struct Socket {
     sender: NodeId,
-    /// What has arrived and was not read, by its place in the order.
+    /// The requests that have arrived and are unread, by sequence number.
     arrived: RefCell<BTreeMap<u64, (Request, Giver<Answered>)>>,
-    /// The place of what is to be read next.
+    /// The sequence number of the next request to read.
     next: Cell<u64>,
-    /// Changes when something arrives.
+    /// Changes when a request or a reset arrives.
     pub(super) news: Rc<Published<()>>,
-    /// The sender has reset the connection, and that has arrived.
+    /// The sender's reset of the connection has arrived.
     reset: Cell<bool>,
-    /// Nobody reads any more.
+    /// The receiver has closed the socket.
     over: Cell<bool>,
-    /// Whether the sender holds it to be lost.
+    /// Whether the sender considers the connection lost.
     lost: Rc<Published<bool>>,
 }
 
@@ -72,7 +73,7 @@ impl Socket {
         })
     }
 
-    /// Everything that lies there in order.
+    /// Takes the unread requests in order, up to the first request that has not arrived.
     pub(super) fn read(&self) -> Vec<(Request, Giver<Answered>)> {
         let mut arrived = self.arrived.borrow_mut();
         let mut read = Vec::new();
@@ -87,7 +88,7 @@ impl Socket {
         self.reset.get()
     }
 
-    /// Whether a write or TRIM lies there, of a host itself.
+    /// Whether the socket holds an unread write or TRIM that came directly from a host, and not from a forwarder.
     fn holds_write_of_host(&self) -> bool {
         let changes = |request: &Request| match request {
             Request::Command(command) => {
@@ -101,7 +102,7 @@ impl Socket {
 }
 
 impl Cluster {
-    /// Sends an answer back on a connection.
+    /// Sends a completion back to the sender of `socket`.
     pub(super) fn answer_on(
         self: &Rc<Self>,
         socket: &Socket,
@@ -114,7 +115,7 @@ impl Cluster {
         self.carry(from, socket.sender, Rc::clone(&socket.lost), arrives);
     }
 
-    /// Nobody reads a socket any more: what lies there, and what comes, is refused.
+    /// Closes a socket: drops its unread requests, refuses later requests, and sends a reset to the sender.
     pub(super) fn close_socket(self: &Rc<Self>, socket: &Socket, node: NodeId) {
         socket.over.set(true);
         socket.arrived.take();
@@ -126,7 +127,7 @@ impl Cluster {
         self.transmit((node, IncarnationId(0)), socket.sender, move |_| lose(&lost));
     }
 
-    /// Brings a message to the other side, however often the wire loses it, until the connection is lost.
+    /// Delivers a message to `to`. Retransmits while the network is cut, until the connection is lost.
     fn carry(
         self: &Rc<Self>,
         from: (NodeId, IncarnationId),
@@ -149,7 +150,8 @@ impl Cluster {
         let cluster = Rc::clone(self);
         let world = self.world();
         world.at(world.now().after(delay), None, move |world| {
-            // A connection that is given up is reset, and its kernel sends no more of it; that of a dead process may.
+            // A kernel retransmits nothing on a connection that was reset. The kernel of a dead process may still deliver
+            // the message, if the server has power.
             let silenced = world.is_dead(from.1) && (cluster.is_dark(from.0) || cluster.network.chance(1, 2));
             if *lost.borrow() || silenced {
                 return;
@@ -164,7 +166,7 @@ impl Cluster {
     }
 }
 
-/// The sending end.
+/// The sending end of a connection.
 pub(super) struct Connection {
     cluster: Rc<Cluster>,
     process: Process,
@@ -173,7 +175,7 @@ pub(super) struct Connection {
     socket: Rc<Socket>,
     kato: Duration,
     sent: Cell<u64>,
-    /// When the youngest request was sent that has been answered.
+    /// The time at which the latest completed request was sent.
     answered: Cell<Timestamp>,
     lost: Rc<Published<bool>>,
 }
@@ -229,7 +231,8 @@ impl Connection {
         }
     }
 
-    /// Sends a command, at once. `None` when the connection is lost before the answer is here.
+    /// Sends a command at once, without waiting to be polled. Returns `None` if the connection is lost before the completion
+    /// arrives.
     pub(super) fn send(self: &Rc<Self>, command: HostCommand) -> LocalBoxFuture<'static, Option<Answered>> {
         let sent = self.process.now();
         let answered = self.post(Request::Command(command));
@@ -308,7 +311,7 @@ impl Connection {
         });
     }
 
-    /// What the kernel does when the process of this end has died.
+    /// Sends the end of the stream, as the kernel does when the sending process has died.
     pub(super) fn end(self: &Rc<Self>) {
         drop(self.post(Request::End));
     }
@@ -320,7 +323,7 @@ fn lose(lost: &Published<bool>) {
     }
 }
 
-/// The connections of a process, of which its end is known to its kernel.
+/// The sockets and connections of one process, which the kernel closes when the process dies.
 #[derive(Default)]
 pub(super) struct Ends {
     sockets: RefCell<Vec<Weak<Socket>>>,
@@ -334,7 +337,7 @@ impl Ends {
         sockets.push(Rc::downgrade(socket));
     }
 
-    /// Whether a write of a host was sent to this process and has not been read.
+    /// Whether a socket of this process holds an unread write from a host.
     pub(super) fn hold_write_of_host(&self) -> bool {
         let sockets = self.sockets.borrow();
         let mut living = sockets.iter().filter_map(Weak::upgrade);
@@ -347,7 +350,7 @@ impl Ends {
         connections.push(Rc::downgrade(connection));
     }
 
-    /// The process has died on `node`, whose kernel lives.
+    /// Closes all sockets and connections of a process that has died on `node`, while the node's kernel keeps running.
     pub(super) fn close(&self, cluster: &Rc<Cluster>, node: NodeId) {
         for socket in self.sockets.take().iter().filter_map(Weak::upgrade) {
             cluster.close_socket(&socket, node);

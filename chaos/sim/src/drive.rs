@@ -36,14 +36,14 @@ pub(super) struct LocalDrive {
     pub(super) id: DriveId,
     pub(super) medium: Rc<SimDrive>,
     pub(super) namespace: ReservedNamespace,
-    /// The namespace on the agent's second data thread, if the agent has one.
+    /// The namespace's handle on the agent's second data thread. Unset if the agent has only one thread.
     second: OnceCell<ReservedNamespace>,
     sender: Rc<Cell<IncarnationId>>,
     /// The target's state for each host and sending thread. It is lost when the agent restarts.
     hosts: RefCell<BTreeMap<(HostId, usize), Rc<HostState>>>,
 }
 
-/// What a target knows of one host.
+/// The target's state for one sending thread of one host.
 struct HostState {
     /// The attempt whose Connect arrived last, which need not be the host's latest attempt.
     connecting: Cell<u64>,
@@ -69,7 +69,7 @@ impl HostState {
         is_latest
     }
 
-    /// Counts a write for as long as it is in the device.
+    /// Awaits `write`, and counts it in `writes` until it completes.
     async fn count<T>(&self, write: Io<T>) -> Result<T, BlockError> {
         let writes = || *self.writes.borrow();
         self.writes.replace(writes() + 1);
@@ -392,7 +392,7 @@ impl BlockDevice for RemoteDrive {
     }
 }
 
-/// Whether the drive is not dead, so that its server still uses it.
+/// Whether the drive's server still uses the drive, which is the case unless the drive is dead.
 pub(super) fn is_present(drive: &SimDrive) -> bool {
     drive.health() != Health::Dead
 }

@@ -53,7 +53,7 @@ pub(super) struct Watch {
     fenced: RefCell<BTreeSet<(IncarnationId, DriveId)>>,
     answering: RefCell<BTreeMap<(VolumeId, Epoch), IncarnationId>>,
     granted: RefCell<BTreeMap<(VolumeId, Epoch), IncarnationId>>,
-    /// The parity shards that each epoch has to write: in its own pool, and in its fast pool if it has one.
+    /// The number of parity shards that each epoch has to write: in the volume's own pool, and in its fast pool, if any.
     parities: RefCell<BTreeMap<(VolumeId, Epoch), Parities>>,
     /// The volumes whose deletion has finished. Their late writes land in chunks that belong to no band.
     deleted: RefCell<BTreeSet<VolumeId>>,
@@ -72,7 +72,7 @@ type Places = HashMap<(Block, u16, u32), Vec<StripeKey>, FixedState>;
 type Parities = (u8, Option<u8>);
 type StripeKey = (VolumeId, Epoch, StripeNumber, BandId);
 
-/// Who may write to a chunk.
+/// The incarnation that may write to a chunk, and the chunk's use.
 #[derive(Clone)]
 struct Holder {
     mib: u32,
@@ -212,8 +212,10 @@ impl Watch {
 
     // Redundancy.
 
-    /// Checks that every block of an acknowledged write lies in a complete stripe. `bytes` come from the command itself, so
-    /// the client and version in each block identify it. The blocks that landed were compared byte by byte.
+    /// Checks that every block of an acknowledged write lies in a complete stripe.
+    ///
+    /// `bytes` come from the command itself, so the client and version in each block identify the write. The blocks that
+    /// landed were compared byte by byte.
     pub(super) fn acknowledged(&self, volume: VolumeId, range: LbaRange, bytes: &Bytes) {
         if self.deleted.borrow().contains(&volume) {
             return;
@@ -242,8 +244,8 @@ impl Watch {
 
     // Landing.
 
-    /// Call it when bands, chunks or roots have changed. Checks that no volume's root is followed by an older root: one of
-    /// an earlier epoch, or one that the same epoch wrote earlier.
+    /// Must be called when bands, chunks or roots have changed. Checks that no volume's root is followed by an older root: a
+    /// root of an earlier epoch, or a root that the same epoch wrote earlier.
     pub(super) fn layout_changed(&self, before: &ClusterState, after: &ClusterState) {
         self.stale.set(true);
         let gone = before
@@ -259,7 +261,7 @@ impl Watch {
         };
         for volume in after.layouts.keys() {
             let (old, new) = (written(before, volume), written(after, volume));
-            // An empty volume gives its root up in a pool without space.
+            // In a pool without space, an empty volume drops its root.
             let is_empty = || {
                 !self
                     .places
@@ -273,7 +275,8 @@ impl Watch {
         }
     }
 
-    /// The metadata has been replaced. An epoch that only the former state knew may be granted again, but not served.
+    /// Must be called when the metadata has been replaced. An epoch that only the former state knew may be granted again,
+    /// but a second process must not serve under that epoch.
     pub(super) fn state_replaced(&self) {
         self.stale.set(true);
         self.granted.take();

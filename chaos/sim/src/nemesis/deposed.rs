@@ -1,5 +1,5 @@
-//! A steered fault for the situation that the lease exists for: an owner is running and hosts reach it, but it does not
-//! learn that a successor serves its volume.
+//! A steered fault that tests the lease: a former owner still runs and hosts still reach it, but it does not learn that a
+//! successor serves the volume.
 //!
 //! The owner first loses its connection to the metadata service, and goes on renewing its lease. Just before it is declared
 //! dead, it is cut off from all other servers, so its lease is fresh and it sees no fence. It can still read the blocks on
@@ -24,7 +24,7 @@ use crate::steps::{Fault, Step};
 const UNMISSED: Duration = SILENCE.saturating_sub(HEARTBEAT).saturating_sub(LOOK);
 /// How long to wait for a successor to serve. Other faults may prevent that.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// How long the former owner stays cut off after the host has sent it the reads.
+/// How long the former owner stays cut off after the host has sent the reads.
 const AFTERMATH: Duration = Duration::from_millis(100);
 /// The interval of polls for a successor.
 const LOOK: Duration = Duration::from_millis(10);
@@ -35,7 +35,7 @@ const ASKED: LbaRange = LbaRange {
 };
 
 impl Nemesis {
-    /// Schedules one such fault, if the seed's plan has it. `host` sends the write and the reads.
+    /// Schedules one deposition of an owner, if the seed's plan asks for it. `host` sends the write and the reads.
     pub(super) fn schedule_deposition(self: &Rc<Self>, host: &Rc<Host>) {
         let plan = &self.cluster.plan;
         // As with any partition, a node that is cut off cannot tell one damaged drive from the loss of several drives.

@@ -1,11 +1,12 @@
-//! The situation that the rules against ghost writes are for, brought about on purpose: a write lies unread in the
-//! socket of a server that stands still until its host has given the path up, repeated the write on another one and
-//! overwritten it; then the server goes on.
+//! A steered fault that tests the rules against ghost writes.
 //!
-//! Its host's reset is lost meanwhile. The server owns nothing, so no lease and no fence stands between that write and
-//! the volume: it would be forwarded to the owner in the host's own name. What has to stop it is the account of the
-//! host's silence alone (`weft_target::silence`). Faults drawn at random meet this once in hundreds of seeds, so half
-//! of the seeds that have hosts with several paths look for it.
+//! A server is paused with a host's write unread in its socket. The host abandons that path, retries the write on another
+//! path, and later overwrites the same blocks. Then the server resumes and reads the first copy of the write.
+//!
+//! The host's TCP reset is lost during the pause. The server owns no volume, so neither a lease nor a fence stops the write:
+//! the server would forward it to the owner on the host's behalf. Only the rule that rejects stale commands
+//! (`weft_target::silence`) can stop the write. Random faults produce this situation once in hundreds of seeds, so half of
+//! the seeds with multipath hosts steer towards it.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -18,13 +19,13 @@ use super::Nemesis;
 use crate::agent::Agent;
 use crate::steps::Fault;
 
-/// Until when a workload goes on after the plan's length, see `super::super::run`.
+/// How long the workload continues after the plan's length. `run_workload` has the same value.
 const OVERTIME: Duration = Duration::from_millis(200);
-/// Between two looks.
+/// The interval of polls for an unread write.
 const LOOK: Duration = Duration::from_micros(500);
 
 impl Nemesis {
-    /// Lays out one such fault, if the seed has it and there is time for all of it.
+    /// Schedules one stranded write, if the seed's plan asks for it and the run is long enough for the whole fault.
     pub(super) fn schedule_stranding(self: &Rc<Self>) {
         let plan = &self.cluster.plan;
         if !plan.strands || plan.multipath == 0 {
@@ -33,13 +34,13 @@ impl Nemesis {
         let world = self.cluster.world();
         let mut rng = Rng::new(world.seed()).fork(33);
         let mut some_time = |low, high| Duration::from_millis(rng.between(low, high));
-        // A Keep Alive is sent after half a timeout and given up after a whole one; the write is repeated after its
-        // quiesce time, and needs a while to be overwritten.
+        // The host sends a Keep Alive after half a timeout, and abandons the path a whole timeout later. It retries the
+        // write after the Command Quiesce Time, and needs some more time to overwrite the blocks.
         let standstill = plan.kato * 3 / 2 + COMMAND_QUIESCE + some_time(200, 1_500);
-        // Once the host has given up, it sends nothing there.
+        // How long to wait for a write to arrive. The host sends nothing on a path that it has abandoned.
         let arrival = plan.kato / 2;
-        // What it does is to be read before it is overwritten in turn: the server goes on when the workload ends, or a
-        // little earlier.
+        // A host has to read the ghost write's data before a later write hides it. So the server resumes when the workload
+        // ends, or a little earlier.
         let ends = plan.length + OVERTIME - some_time(0, 250);
         let begins = ends.saturating_sub(arrival + standstill);
         if begins < Duration::from_secs(1) {
@@ -53,8 +54,8 @@ impl Nemesis {
         });
     }
 
-    /// Stops the process of a server, of one that owns nothing if there is one, and waits for a write to arrive until
-    /// `last`.
+    /// Pauses an agent, by preference an agent that serves no volume, and waits until `last` for a write to arrive. If a
+    /// write arrives, the agent stays paused until `ends`.
     fn strand(self: &Rc<Self>, order: u64, last: Timestamp, ends: Timestamp) {
         let world = self.cluster.world();
         let mut nodes = self.cluster.nodes();
@@ -79,7 +80,7 @@ impl Nemesis {
         let world = self.cluster.world();
         let (node, process) = (agent.node, agent.process.id);
         if !world.is_paused(process) {
-            // Somebody else has killed it, or let it go on.
+            // Another fault has killed or resumed the process.
             return;
         }
         if agent.ends.hold_write_of_host() {
