@@ -1,10 +1,11 @@
-//! What it takes root to do to a real agent: a network namespace of its own, cut off from others in one direction or
-//! both; a file system of its own that fills up; I/O that is held to a few operations a second.
+//! Faults of real agents that need root: network partitions, a full file system, and throttled I/O.
 //!
-//! A cut is silent, as a switch that drops frames is: whoever is cut off sends to a hardware address that nobody has.
-//! Nothing is refused and no connection is reset.
+//! Each agent gets a network namespace, which can be cut off from other namespaces in one direction or both. A cut is
+//! silent, like a switch that drops frames: the sender addresses its frames to an unused MAC address. No connection is
+//! refused or reset.
 //!
-//! Everything made here has a name with this process's number in it and is taken away when it is dropped.
+//! The names of bridges, namespaces and cgroups contain this process's ID. Each type here removes or unmounts its resources
+//! when it is dropped.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -14,7 +15,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, ensure};
 
-/// A hardware address that no interface has.
+/// A MAC address that no interface has.
 const NOBODY: &str = "02:00:00:ff:ff:ff";
 
 /// Runs a program that has to succeed.
@@ -33,7 +34,7 @@ fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// As [`run`], for what may be gone already.
+/// Like [`run`], but ignores failures. For the cleanup of resources that may no longer exist.
 fn try_run(program: &str, arguments: &[&str]) {
     let mut command = Command::new(program);
     command.args(arguments);
@@ -41,11 +42,10 @@ fn try_run(program: &str, arguments: &[&str]) {
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null());
-    // Taking away what is not there any more is no failure.
     let _ = command.status();
 }
 
-/// One network namespace for each node, on one bridge that this machine is on as well.
+/// One network namespace for each node. A bridge connects the namespaces with each other and with this machine.
 #[derive(Debug)]
 pub struct Networks {
     bridge: String,
@@ -54,10 +54,10 @@ pub struct Networks {
 }
 
 impl Networks {
-    /// Makes them for `nodes` nodes.
+    /// Creates the bridge, and namespaces for `nodes` nodes.
     ///
     /// # Errors
-    /// Not root, no `ip`, or no subnet that this machine does not use.
+    /// The process is not root, `ip` is missing, or this machine already has routes to every candidate subnet.
     pub fn new(nodes: usize) -> anyhow::Result<Self> {
         let id = std::process::id();
         let routes = Command::new("ip")
@@ -109,7 +109,7 @@ impl Networks {
         run("ip", &["-n", &name, "link", "set", "lo", "up"])
     }
 
-    /// The namespace of each node, and its address there.
+    /// Returns the name of each node's namespace, and the node's address in that namespace.
     #[must_use]
     pub fn hosts(&self) -> Vec<(String, Ipv4Addr)> {
         let hosts = self.names.iter().enumerate();
@@ -123,7 +123,7 @@ impl Networks {
         Ipv4Addr::new(a, b, c, index as u8 + 1)
     }
 
-    /// From now on nothing that `from` sends to `to` arrives.
+    /// Silently drops all packets that node `from` sends to node `to`, until the cut is mended.
     ///
     /// # Errors
     /// `ip` fails.
@@ -131,7 +131,7 @@ impl Networks {
         self.neighbour(from, to, NOBODY)
     }
 
-    /// Ends a cut.
+    /// Ends the cut from node `from` to node `to`.
     ///
     /// # Errors
     /// `ip` fails.
@@ -139,7 +139,7 @@ impl Networks {
         self.neighbour(from, to, &mac(to))
     }
 
-    /// Drops what `node` sends from a TCP port, as a firewall would, or ends that.
+    /// Starts or stops dropping the packets that `node` sends from a TCP port, as a firewall would.
     ///
     /// # Errors
     /// `ip` fails.
@@ -191,8 +191,10 @@ impl Drop for Networks {
     }
 }
 
-/// Returns the first three bytes of a /24 that overlaps none of `routes`, as `ip route` prints them, but the default route.
-/// The bridge would otherwise take traffic that is meant for real servers. The search starts at a subnet that `id` chooses.
+/// Returns the first three bytes of a /24 that overlaps none of `routes` (the output of `ip route`), apart from the default
+/// route.
+///
+/// With an overlap, the bridge would take traffic that is meant for real servers. `id` chooses where the search starts.
 fn free_subnet(id: u32, routes: &str) -> Option<[u8; 3]> {
     const FIRST: u32 = Ipv4Addr::new(10, 128, 0, 0).to_bits();
     const SUBNETS: u32 = 1 << 15;
@@ -220,17 +222,17 @@ fn mac(index: usize) -> String {
     format!("02:00:00:00:00:{:02x}", index + 1)
 }
 
-/// A file system on a loop device, for a drive file that is to meet a full one.
+/// A small file system on a loop device. It holds a drive file, and can be filled so that writes to that file fail.
 #[derive(Debug)]
 pub struct SmallFileSystem {
     mounted: PathBuf,
 }
 
 impl SmallFileSystem {
-    /// Mounts one of `bytes` bytes at `at`, which is made; its image lies beside.
+    /// Creates the directory `at`, and mounts a new ext4 file system of `bytes` bytes there. The image file is next to `at`.
     ///
     /// # Errors
-    /// Not root, or no loop device.
+    /// The process is not root, or no loop device is available.
     pub fn new(at: &Path, bytes: u64) -> anyhow::Result<Self> {
         fs::create_dir_all(at)?;
         let image = at.with_extension("ext4");
@@ -243,10 +245,10 @@ impl SmallFileSystem {
         })
     }
 
-    /// Takes every free block of it.
+    /// Writes a filler file until the file system is full.
     ///
     /// # Errors
-    /// The file system's, but that it is full.
+    /// The filler file cannot be created, or a write fails for another reason than a full file system.
     pub fn fill(&self) -> anyhow::Result<()> {
         let mut file = fs::File::create(self.filler())?;
         let megabyte = vec![0xff; 1 << 20];
@@ -260,10 +262,10 @@ impl SmallFileSystem {
         Ok(())
     }
 
-    /// Gives them back.
+    /// Removes the filler file, which frees the space again.
     ///
     /// # Errors
-    /// The file system's.
+    /// The filler file cannot be removed.
     pub fn drain(&self) -> anyhow::Result<()> {
         Ok(fs::remove_file(self.filler())?)
     }
@@ -279,7 +281,7 @@ impl Drop for SmallFileSystem {
     }
 }
 
-/// A group of processes whose I/O on one device is slow.
+/// A `blkio` cgroup that throttles the I/O of its processes on one device.
 #[derive(Debug)]
 pub struct Throttle {
     group: PathBuf,
@@ -287,10 +289,10 @@ pub struct Throttle {
 }
 
 impl Throttle {
-    /// For I/O on the device that holds `file`.
+    /// Creates the cgroup, with no limit yet, for the device that holds `file`.
     ///
     /// # Errors
-    /// Not root, or the kernel has no such groups.
+    /// The process is not root, or the kernel has no `blkio` controller of cgroup v1.
     pub fn new(file: &Path) -> anyhow::Result<Self> {
         let device = fs::metadata(file)?.dev();
         let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
@@ -300,15 +302,15 @@ impl Throttle {
             group,
             device: format!("{major}:{minor}"),
         };
-        // Tries it, so that a kernel that cannot is found out now.
+        // Fail now, and not during the run, if the kernel cannot throttle this device.
         throttle.limit(0)?;
         Ok(throttle)
     }
 
-    /// Holds whoever is in it to so many operations a second in each direction; 0 is no limit.
+    /// Limits the cgroup to `operations` reads and as many writes a second. 0 removes the limit.
     ///
     /// # Errors
-    /// The kernel's.
+    /// The kernel refuses the limit.
     pub fn limit(&self, operations: u64) -> anyhow::Result<()> {
         for what in ["read_iops_device", "write_iops_device"] {
             let file = self.group.join(format!("blkio.throttle.{what}"));
@@ -318,18 +320,18 @@ impl Throttle {
         Ok(())
     }
 
-    /// Takes a process in.
+    /// Moves a process into the cgroup.
     ///
     /// # Errors
-    /// It has ended.
+    /// The process has ended.
     pub fn take(&self, process: u32) -> anyhow::Result<()> {
         Ok(fs::write(self.group.join("cgroup.procs"), process.to_string())?)
     }
 
-    /// Lets a process go.
+    /// Moves a process from the cgroup to the root cgroup.
     ///
     /// # Errors
-    /// It has ended.
+    /// The process has ended.
     pub fn release(&self, process: u32) -> anyhow::Result<()> {
         let all = self.group.with_file_name("cgroup.procs");
         Ok(fs::write(all, process.to_string())?)
@@ -338,7 +340,7 @@ impl Throttle {
 
 impl Drop for Throttle {
     fn drop(&mut self) {
-        // Its processes have ended by now, or belong to the group above.
+        // The cgroup is empty by now: its processes have ended or have been released.
         let _ = fs::remove_dir(&self.group);
     }
 }

@@ -50,7 +50,7 @@ enum Scar {
     Restored,
 }
 
-/// The fault that a node is under, if any.
+/// The fault that currently affects a node, if any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Health {
     Sound,
@@ -431,8 +431,8 @@ impl Nemesis {
         self.moves.push(std::thread::spawn(wait));
     }
 
-    /// Chooses a node that may be hurt now, and prefers an owner half of the time. `keeps_process` says that the fault does
-    /// not restart the node's agent.
+    /// Chooses a node that may be hurt now, and prefers a volume's owner half of the time. `keeps_process` is true for a
+    /// fault that does not restart the node's agent.
     fn victim(&mut self, keeps_process: bool) -> Option<usize> {
         let removed = |scar: &Option<(usize, Scar, Instant)>, node| matches!(scar, Some((scarred, Scar::Removed, _)) if *scarred == node);
         let may = |node: usize| {

@@ -35,24 +35,24 @@ pub(super) const NODES: usize = 7;
 pub(super) const M: usize = 2;
 /// Columns of a band.
 pub(super) const COLUMNS: usize = 4 + M;
-/// Enough voters to lose m of them.
+/// Enough voters to keep a majority after the loss of m voters.
 const VOTERS: usize = 2 * M + 1;
 const DRIVES_PER_NODE: u32 = 2;
 
-/// Limit of every wait, besides [`WAIT_PER_MIB`]. It is generous, because a slow machine is no failure.
+/// The timeout of every wait, before [`WAIT_PER_MIB`] is added. It is generous, because a slow machine is not a failure.
 pub(super) const WAIT_LIMIT: Duration = Duration::from_secs(180);
-/// Time that a wait may take longer for each MiB of bulk data.
+/// The addition to the timeout for each MiB of bulk data.
 const WAIT_PER_MIB: Duration = Duration::from_millis(100);
 /// Pause between two polls that run a command.
 const COMMAND_INTERVAL: Duration = Duration::from_millis(100);
 /// Least duration and number of commands over which the usual host latency is measured.
 const BASELINE: (Duration, usize) = (Duration::from_secs(2), 500);
-/// The cluster has stopped moving data once so many reports in a row have said so.
+/// Data counts as no longer moving once no chunk has moved for this many report intervals.
 const QUIET_REPORTS: u32 = 3;
 
 /// Exit code of a `weft` command that reached no leader.
 const EXIT_UNREACHABLE: i32 = 5;
-/// Counts the chunks that an agent's volumes have moved, for any reason.
+/// The metric for the bytes of chunks that an agent's volumes have moved, for any reason.
 const MOVED_BYTES: &str = "weft_volume_rebuilt_bytes_total";
 
 /// The cluster of a scenario. Nodes are named by their index in [`Self::agents`].
@@ -134,7 +134,7 @@ impl Cluster {
             if shape.servers() == 2 {
                 agents.weft_ok(&["node", "witness", "n3"])?;
             }
-            // It has to fit during an outage too.
+            // The bulk data has to fit during an outage too.
             load.data_bytes = load.data_bytes.min(observer.capacity()?.total_bytes / 6);
         }
         let specs = load.volume_specs("v")?;
@@ -161,7 +161,7 @@ impl Cluster {
         Ok(self.report.write_mib_per_second)
     }
 
-    /// Ends the load, and checks all that the hosts saw.
+    /// Ends the load, checks the hosts' history, and returns the report with all failures.
     pub(super) fn finish(mut self, outcome: anyhow::Result<()>) -> Report {
         self.report
             .failures
@@ -179,7 +179,7 @@ impl Cluster {
         super::say(self.load.watch.began, text);
     }
 
-    /// Says something that the report repeats.
+    /// Prints `text`, and adds it to the report's notes.
     pub(super) fn note(&mut self, text: String) {
         self.say(&text);
         self.report.notes.push(text);
@@ -238,7 +238,7 @@ impl Cluster {
         succeeded(arguments, self.attempt(arguments)?).map(drop)
     }
 
-    /// Repeats a `weft` command until it succeeds, and says why it does not.
+    /// Repeats a `weft` command until it succeeds. Prints each error that differs from the previous error.
     pub(super) fn insist(&mut self, arguments: &[&str]) -> anyhow::Result<()> {
         let command = format!("weft {}", arguments.join(" "));
         self.say(&format!("$ {command}"));
@@ -285,8 +285,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Pauses the load, and waits until no data is left to move and none has moved for a while. Returns when the last
-    /// chunk moved. Under load rebalancing may never end, because garbage comes and goes unevenly.
+    /// Pauses the load, and waits until no data is left to move and none has moved for a while. Returns the time at which
+    /// the last chunk moved.
+    ///
+    /// Under load, rebalancing may never end, because garbage comes and goes unevenly.
     pub(super) fn wait_until_quiet(&mut self) -> anyhow::Result<Duration> {
         self.load.pause();
         let (mut moved, mut moved_at) = (self.moved_bytes()?, self.load.now());
@@ -313,7 +315,8 @@ impl Cluster {
         })
     }
 
-    /// Waits until every volume has completed a write that was submitted after `time`, and returns when that was.
+    /// Waits until every volume has completed a write that was submitted after `time`. Returns the time of the last of these
+    /// completions.
     pub(super) fn wait_for_hosts(&mut self, time: Duration) -> anyhow::Result<Duration> {
         self.wait_for("every volume takes writes", |cluster| {
             Ok(cluster.load.resumed_after(time))
@@ -337,7 +340,8 @@ impl Cluster {
         Ok(resumed)
     }
 
-    /// Records how long data moved and how much, given [`Self::moved_bytes`] from before.
+    /// Records the duration, size and rate of a data move, and returns the bytes moved. `moved_before` is
+    /// [`Self::moved_bytes`] from before the move.
     pub(super) fn measure_move(
         &self,
         round: &mut Round,
@@ -393,7 +397,7 @@ impl Cluster {
         Ok(moved.get().unwrap_or_default() as u64)
     }
 
-    /// Ends an agent with `end`, and returns the time just before.
+    /// Ends an agent with `end`, and returns the time just before the call of `end`.
     pub(super) fn end_agent(
         &mut self,
         node: usize,
@@ -424,8 +428,8 @@ impl Cluster {
         self.agents.list[node].config.name.clone()
     }
 
-    /// Chooses one of the running nodes for which `is_eligible` holds. It prefers those that own a volume, or those that
-    /// own none.
+    /// Chooses a running node for which `is_eligible` holds. Prefers a node that owns a volume if `owner` is true, and a
+    /// node that owns no volume otherwise.
     pub(super) fn choose_node(
         &mut self,
         owner: bool,
@@ -470,7 +474,8 @@ impl Cluster {
         fullest.with_context(|| format!("{} has no drive", self.name(node)))
     }
 
-    /// Returns the current incarnation of each running node that is up. If it changes, the node was declared dead.
+    /// Returns the current incarnation of each running node that is up. A changed incarnation shows that the node was
+    /// declared dead.
     pub(super) fn incarnations(&self) -> anyhow::Result<BTreeMap<usize, IncarnationId>> {
         let map = self.observer.map()?;
         let incarnation = |node| {
@@ -482,7 +487,7 @@ impl Cluster {
         Ok(self.running().filter_map(incarnation).collect())
     }
 
-    /// Starts the agent of a new node, and joins it. Returns the time of `weft join`.
+    /// Starts the agent of a new node, and joins the node to the cluster. Returns the time at which `weft join` started.
     pub(super) fn add_node(&mut self) -> anyhow::Result<Duration> {
         let node = self.agents.add()?;
         self.moved_by(node)?;
@@ -493,7 +498,7 @@ impl Cluster {
         Ok(now)
     }
 
-    /// Creates a drive file at `path`, and adds it to a node. Returns the time of `weft drive add`.
+    /// Creates a drive file at `path`, and adds the drive to a node. Returns the time at which `weft drive add` started.
     pub(super) fn add_drive(&mut self, node: usize, path: &Path) -> anyhow::Result<Duration> {
         let file = std::fs::File::create_new(path).with_context(|| format!("create {}", path.display()))?;
         file.set_len(self.drive_bytes)?;
@@ -533,7 +538,7 @@ impl Cluster {
     }
 }
 
-/// Whether every volume has a live owner that has recovered it.
+/// Whether every volume has a live owner that has finished the recovery and serves hosts.
 pub(super) fn all_served(map: &ClusterMap) -> bool {
     map.volumes.values().all(|volume| {
         let is_owned = volume
