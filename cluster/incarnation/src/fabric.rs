@@ -3,10 +3,10 @@
 //!
 //! One task attends each drive. The task registers the incarnation as soon as the drive is reachable, has Raft commit the
 //! registration, and from then on only reads the Reservation Report, every `LEASE_CHECK`. If the registration is missing
-//! while the reservation is in force, this incarnation has been fenced. It then never registers again, and the agent comes
-//! back as a new incarnation. `docs/design/overview.md`, "Ownership and fencing".
+//! while the reservation is in force, this incarnation has been fenced. A fenced incarnation never registers again, and the
+//! agent comes back as a new incarnation. `docs/design/overview.md`, "Ownership and fencing".
 //!
-//! An agent's drive on which no lease depends *rests*: it is checked less often.
+//! An agent's drive on which no lease depends *rests*: the task checks that drive less often.
 //!
 //! An external drive may lose its reservation and all registrations when its power fails. A missing registration then proves
 //! nothing: the reservation is put back in force, and the live incarnations register again (`docs/design/fencing.md`,
@@ -115,11 +115,12 @@ struct Entry {
     confirmation: Arc<Confirmation>,
     /// On a follower (a data thread after the first), when `connection` was first seen.
     connected_at: Cell<Option<Timestamp>>,
-    /// The drive's grant mark has been read, or need not be. Only then is the registration committed, which allows grants.
+    /// The drive's grant mark has been read, or the cluster uses no grant marks. Only then is the registration committed,
+    /// which allows grants on the drive.
     is_admitted: Cell<bool>,
     /// The [`Reach::connection_number`] for which `standing` holds.
     connection: Cell<Option<u64>>,
-    /// This incarnation has reached the drive through another `Reach` before, and may have been fenced on it since.
+    /// This incarnation has reached the drive through another `Reach` before, and may have been fenced on the drive since.
     is_known: bool,
     /// The victims whose fence ended with Command Interrupted: the target timed out waiting for their commands.
     interrupted: RefCell<BTreeSet<ReservationKey>>,
@@ -158,7 +159,7 @@ pub struct Fabric {
     fenced: Notify,
     is_fenced: Cell<bool>,
     pub(crate) marks: Marks,
-    /// Since when each drive has been wanted.
+    /// The drives that this incarnation needs, each with the time of the first demand.
     wanted: RefCell<BTreeMap<DriveId, Timestamp>>,
     wanted_more: Notify,
     /// On a follower, the channel to the first data thread.
@@ -207,7 +208,7 @@ impl Fabric {
         self.entries.borrow().keys().copied().collect()
     }
 
-    /// Adds a drive and starts to attend it. The result is for [`Self::add_confirmed`] on the other threads.
+    /// Adds a drive and starts the task that checks it. Pass the result to [`Self::add_confirmed`] on the other threads.
     pub fn add(self: &Rc<Self>, drive: DriveId, reach: Rc<dyn Reach>) -> Arc<Confirmation> {
         self.remove(drive);
         let (confirmation, is_new) = (Arc::default(), self.ever_added.borrow_mut().insert(drive));
@@ -335,7 +336,7 @@ impl Fabric {
         }
     }
 
-    /// What `weft node show` prints of the drives.
+    /// Returns the state of each drive, as `weft node show` prints it.
     pub fn inspect(&self) -> serde_json::Value {
         let now = self.env.now();
         let entries = self.entries.borrow();
@@ -370,7 +371,8 @@ impl Fabric {
             if confirmation.take_needed() {
                 needed_at = now;
             }
-            // An external target may lose its reservation, which every registrant has to see in time.
+            // An external drive never rests: its target may lose the reservation, and every registrant has to see the loss
+            // in time.
             let rests = now.since(needed_at) >= REST_AFTER
                 && confirmation.confirmed_at() >= Some(started)
                 && entry.is_admitted.get()
@@ -403,8 +405,8 @@ impl Fabric {
         Timestamp(now.0 - into).after(interval)
     }
 
-    /// Checks a drive once: registers if that has not happened yet, and reads the Reservation Report. A completion is
-    /// ignored if `entry` has been removed or replaced in the meantime.
+    /// Checks a drive once: registers if the incarnation is not registered yet, and reads the Reservation Report. A
+    /// completion is ignored if `entry` has been removed or replaced in the meantime.
     async fn check(&self, drive: DriveId, entry: &Rc<Entry>) {
         let reach = &entry.reach;
         let before = entry.standing.get();
@@ -559,9 +561,10 @@ impl Fabric {
             .unwrap_or(Err(FenceError::Unreachable))
     }
 
-    /// Whether it is proven that none of this incarnation's writes in doubt can still land on `drive`. This covers the
-    /// writes that completed with an unknown outcome before this call. `false` means "not proven yet", and the caller may
-    /// ask again. Returns within [`FENCE_TIMEOUT`].
+    /// Whether it is proven that none of this incarnation's writes in doubt can still land on `drive`.
+    ///
+    /// The proof covers the writes that completed with an unknown outcome before this call. `false` means "not proven yet",
+    /// and the caller may ask again. Returns within [`FENCE_TIMEOUT`].
     ///
     /// Valid only from the cluster level on at which every agent's target ends a host's former associations
     /// (`docs/design/fencing.md`, "Writes in doubt").

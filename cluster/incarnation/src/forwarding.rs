@@ -1,14 +1,14 @@
 //! The forwarding rule: whether a host's command goes to the local engine, goes to the volume's owner, waits, or is
 //! refused. It prevents ghost writes (`docs/design/multipath.md`).
 //!
-//! A host that abandons a path retries its commands on another one. If the first copy of a write reached the owner
-//! after that, it would overwrite newer data. A forwarder therefore holds no command for long:
+//! A host that abandons a path retries its commands on another path. If the first copy of a write reached the owner after
+//! the retry, that copy would overwrite newer data. A forwarder therefore holds no command for long:
 //!
 //! - A command has a [`Deadline`], counted from its arrival, because the process may be paused at any instruction.
 //! - After its deadline, or once the host's association has ended, a command is refused even if a route exists. The
 //!   error is [`BlockError::NotReady`], which the host's multipath retries.
-//! - A command is retried only if its device says that it was not executed. An unknown outcome goes to the host, which
-//!   waits for [`COMMAND_QUIESCE`] before it retries.
+//! - A command is retried only if the engine or the owner reports that the command was not executed. An unknown outcome goes
+//!   to the host, which waits for [`COMMAND_QUIESCE`] before it retries.
 //! - A forwarded command is never forwarded again, so forwarding cannot loop.
 //!
 //! This module does no I/O and reads no clock. The agent and the simulator pass the time in and execute the decisions.
@@ -25,7 +25,7 @@ use weft_state::map::Phase;
 /// How long a command may wait for a route: long enough for a planned move, and far below any host's timeout.
 pub const ROUTE_WAIT: Duration = Duration::from_millis(150);
 
-/// Longest pause before the retry of a command that its device did not execute.
+/// Longest pause before the retry of a command that the engine or the owner did not execute.
 pub const RETRY_PAUSE: Duration = Duration::from_millis(2);
 
 /// Pause after a failed attempt to connect to the owner.
@@ -66,9 +66,9 @@ impl Deadline {
 /// What to do with a host's command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action<Engine, Owner, Connection> {
-    /// Submit it to the local engine.
+    /// Submit the command to the local engine.
     Serve(Engine),
-    /// Submit it to the owner.
+    /// Submit the command to the owner.
     Forward {
         /// The open connection to the owner.
         connection: Connection,
@@ -79,7 +79,7 @@ pub enum Action<Engine, Owner, Connection> {
     Connect {
         /// The node to connect to.
         owner: Owner,
-        /// When the command stops waiting. The attempt continues, for the benefit of later commands.
+        /// When the command stops waiting. The connection attempt continues, for the benefit of later commands.
         until: Instant,
     },
     /// Wait for a change of [`Served`], and call [`Policy::route_waiting`].
@@ -87,7 +87,7 @@ pub enum Action<Engine, Owner, Connection> {
         /// When the command stops waiting.
         until: Instant,
     },
-    /// Complete it with this error.
+    /// Complete the command with this error.
     Refuse(BlockError),
 }
 
@@ -132,28 +132,29 @@ impl Policy {
         }
     }
 
-    /// Returns the KATO for the association with the owner. It never exceeds the host's, so the owner stops accepting
+    /// Returns the KATO for the association with the owner. This KATO never exceeds the host's, so the owner stops accepting
     /// commands from a stalled forwarder before the host abandons that path.
     #[must_use]
     pub fn forward_kato(&self) -> Duration {
         self.forward_kato
     }
 
-    /// Records that the host's association has ended: waiting commands are refused. The caller must also reset the
-    /// connection to the owner, which discards the commands that are queued on it.
+    /// Records that the host's association has ended, so that waiting commands are refused. The caller must also reset the
+    /// connection to the owner, which discards the commands queued there.
     pub fn close(&self) {
         self.closed.set(true);
     }
 
-    /// Returns the deadline of a command that is being submitted. For a host without a KATO it counts from `now`.
+    /// Returns the deadline of a command that is being submitted. The deadline counts from `arrived`, or from `now` for a
+    /// host without a KATO.
     #[inline]
     pub fn deadline(&self, arrived: Instant, now: impl FnOnce() -> Instant) -> Deadline {
         let start = if self.host_has_kato { arrived } else { now() };
         Deadline(start + self.route_wait)
     }
 
-    /// Routes a command that the host's association is submitting. `connection` returns the open connection to an
-    /// owner, if there is one.
+    /// Routes a command that the host's association is submitting. `connection` returns the open connection to an owner, if
+    /// any.
     ///
     /// The local engine takes a new command at any age: the host's retry reaches that engine after the first copy, and
     /// the engine accepts nothing once there is another owner.
@@ -171,8 +172,9 @@ impl Policy {
         }
     }
 
-    /// Routes a command that has waited or is being retried. The host's retry may have overtaken it, so its deadline
-    /// applies to the local engine too. `connection` returns the open connection to an owner, if there is one.
+    /// Routes a command that has waited or is being retried. `connection` returns the open connection to an owner, if any.
+    ///
+    /// The host's retry may have overtaken the command, so the deadline applies to the local engine too.
     #[inline]
     pub fn route_waiting<Engine, Owner, Connection>(
         &self,
@@ -199,7 +201,7 @@ impl Policy {
     }
 }
 
-/// Routes a command that another node has forwarded: it goes to the local engine or nowhere.
+/// Routes a command that another node has forwarded. Only the local engine may take such a command.
 ///
 /// # Errors
 /// [`BlockError::NotReady`] if this node does not serve the volume. The forwarder retries within its own deadline.
@@ -229,8 +231,8 @@ pub fn on_error(error: BlockError, deadline: Deadline, now: impl FnOnce() -> Ins
     }
 }
 
-/// Returns the node to which `local` forwards the commands of a volume in `phase`. An owner that is still recovering
-/// the volume gets none.
+/// Returns the node to which `local` forwards the commands of a volume in `phase`. Returns `None` unless another node serves
+/// the volume: an owner that is still recovering gets no commands.
 #[must_use]
 pub fn remote_owner(phase: Phase, local: NodeId) -> Option<NodeId> {
     match phase {
@@ -239,8 +241,8 @@ pub fn remote_owner(phase: Phase, local: NodeId) -> Option<NodeId> {
     }
 }
 
-/// Limits the rate of connection attempts, so that the commands that wait for an owner which is down do not each make
-/// one.
+/// Limits the rate of connection attempts. Otherwise every command that waits for an unreachable owner would start its own
+/// attempt.
 #[derive(Debug, Default)]
 pub struct ConnectBackoff {
     failed_at: Cell<Option<Instant>>,

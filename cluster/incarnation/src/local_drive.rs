@@ -1,5 +1,7 @@
-//! A drive of this server, reached without a socket: through the same reservation check as everybody. And what its
-//! server does in the cluster's own name: the reservation is put in force, and what is dead is fenced.
+//! Access to the drives of this server, and the upkeep of their reservations.
+//!
+//! The local incarnation uses a drive without a socket, but passes the same reservation check as remote hosts. With the
+//! cluster's own registration, the server also puts the reservation in force and fences dead incarnations.
 
 use futures_util::FutureExt as _;
 use futures_util::future::{LocalBoxFuture, join_all};
@@ -16,11 +18,11 @@ use crate::reach::{FenceError, Reach, ReservationKey, ReservationReport};
 /// The reservation every drive of a cluster holds (`docs/design/overview.md`, "Registration").
 pub const RESERVATION: ReservationType = ReservationType::WriteExclusiveAllRegistrants;
 
-/// See the module.
+/// This incarnation's access to a drive of its own server.
 pub struct LocalReach {
-    /// The drive under its reservations.
+    /// The drive, behind its reservation check.
     pub namespace: ReservedNamespace,
-    /// Who this incarnation is to it.
+    /// This incarnation's NVMe Host Identifier.
     pub host: HostId,
 }
 
@@ -67,18 +69,21 @@ impl Reach for LocalReach {
         .boxed_local()
     }
 
-    /// A local write completes only when the kernel has completed it, whatever its outcome. A fence waits for no more.
+    /// Always true: a local write completes only after the kernel has completed it, whatever the outcome. A fence gives no
+    /// stronger guarantee.
     fn unknown_writes_ended(&self) -> LocalBoxFuture<'static, bool> {
         async { true }.boxed_local()
     }
 }
 
-/// Puts the cluster's reservation in force on a drive of this server, with the cluster's own registration, which is
-/// never removed: so the reservation never lapses, whoever is preempted. `persist` is [`PersistChange::Set`] but where
-/// the table of a drive has no file.
+/// Puts the cluster's reservation in force on a drive of this server.
+///
+/// The reservation is acquired with the cluster's own registration, which is never removed. So the reservation never lapses,
+/// whichever incarnation is preempted. `persist` is [`PersistChange::Set`], unless the drive's reservation table has no
+/// file.
 ///
 /// # Errors
-/// Somebody else holds a reservation on the drive, or it could not be made to survive power loss.
+/// The drive has a conflicting reservation, or the reservation table could not be persisted.
 pub async fn enforce(
     namespace: &ReservedNamespace,
     cluster: &Cluster,
@@ -97,22 +102,24 @@ pub async fn enforce(
     Ok(())
 }
 
-/// Whether the cluster's own registration is there, as it is from a drive's first day on.
+/// Whether `report` lists the cluster's own registration, which a drive gets when it first goes into service.
 fn has_cluster_registration(report: &ReservationStatus, cluster: &Cluster) -> bool {
     let (host, key) = (cluster.fencing_host_id, cluster.fencing_key);
     let mut registrants = report.registrants.iter();
     registrants.any(|found| found.hostid == host && found.key == key)
 }
 
-/// Reconciles the reservation table of a local drive with the map, because the table may have been lost or restored
-/// from an older copy. Registers the live incarnations, and removes the registrants that the map has fenced or
-/// forgotten. Dead ones whose fence is due are left to [`fence_dead`].
+/// Reconciles the reservation table of a local drive with the map, because the table may have been lost or restored from an
+/// older copy.
 ///
-/// Call it before [`enforce`], and before the drive serves: an incarnation that misses its registration while the
-/// reservation is in force takes itself for fenced.
+/// Registers the live incarnations, and removes the registrants that the map shows as fenced or no longer lists. Dead
+/// incarnations whose fence is due are left to [`fence_dead`].
 ///
-/// `map` must be from after the drive last served. An incarnation is fenced only after its death is committed, so none
-/// that is live in such a map was fenced on this drive.
+/// Call this function before [`enforce`], and before the drive serves: an incarnation that finds its registration missing
+/// while the reservation is in force concludes that it has been fenced.
+///
+/// `map` must be from after the drive last served. An incarnation is fenced only after its death is committed, so no
+/// incarnation that is live in such a map was fenced on this drive.
 ///
 /// # Errors
 /// The table is full.
@@ -136,10 +143,12 @@ pub async fn restore_registrations(
     let live: Vec<&Incarnation> = live
         .filter(|found| map.is_live(found.id) && record(found) != Some(Registration::Fenced))
         .collect();
-    // This incarnation has served the drive before, so the table is current, and `map` may be older than a fence in it.
+    // If the table lists this node's live incarnation, that incarnation has served the drive before. The table is then
+    // current, and may contain a fence that is newer than `map`.
     let is_current = live.iter().any(|found| is_own(found) && is_listed(found));
-    // A registration may not be committed yet, so those without a record count too. Not where most never register: there
-    // the rare one that is left out takes itself for fenced.
+    // A registration may not be committed yet, so incarnations without a committed registration are restored too. The
+    // exception is a cluster that registers on demand, where most incarnations never use this drive. There, the rare
+    // incarnation with an uncommitted registration is left out, and concludes that it has been fenced.
     let missing = live.iter().copied();
     let missing = missing.filter(|found| !map.registers_on_demand() || record(found).is_some());
     let missing: Vec<&Incarnation> = missing
@@ -180,16 +189,17 @@ pub async fn restore_registrations(
         .await
         .into_iter()
         .try_for_each(|changed| match changed {
-            // The change is in effect, and the next start makes it again.
+            // The change is in effect in memory, and the agent's next start repeats the reconciliation.
             Err(ReservationError::NotPersisted(_)) => Ok(()),
             changed => changed,
         })
 }
 
-/// Fences an incarnation that has died on a drive of this server. Done when nothing of it is left in execution there.
+/// Fences a dead incarnation on a drive of this server. Completes once none of that incarnation's commands is left in
+/// execution on the drive.
 ///
 /// # Errors
-/// Its registration could not be removed for good.
+/// The dead incarnation's registration could not be removed durably.
 pub async fn fence_dead(
     namespace: &ReservedNamespace,
     cluster: &Cluster,
@@ -197,7 +207,7 @@ pub async fn fence_dead(
 ) -> Result<(), ReservationError> {
     let report = namespace.report();
     if report.registrants.iter().any(|found| found.key == dead.0) {
-        // In the cluster's own name, which is registered on every drive from its first day.
+        // Preempt with the cluster's own registration, which every drive in service has.
         let (host, key) = (cluster.fencing_host_id, cluster.fencing_key);
         namespace.preempt_and_abort(host, key, dead.0, RESERVATION).await
     } else {
@@ -205,7 +215,7 @@ pub async fn fence_dead(
     }
 }
 
-/// A Reservation Report as the fencing contract has it.
+/// Converts NVMe's reservation status into the report that leases and fences use.
 #[must_use]
 pub fn reservation_report(status: &ReservationStatus) -> ReservationReport {
     ReservationReport {
@@ -222,7 +232,7 @@ fn fence_error(error: ReservationError) -> FenceError {
     match error {
         ReservationError::Refused(Refused::Conflict) => FenceError::Conflict,
         ReservationError::Refused(_) => FenceError::NotRegistered,
-        // The victim is out now and might be back after power loss: not good enough to build on.
+        // The victim is unregistered now, but might be registered again after a power loss. A fence cannot rely on that.
         ReservationError::NotPersisted(reason) => {
             tracing::error!(
                 %reason,

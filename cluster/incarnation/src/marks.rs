@@ -1,7 +1,7 @@
 //! Grant marks, by which the cluster notices that its metadata is older than its drives (`docs/design/recovery.md`).
 //!
-//! An owner notes each grant on its drives before it writes there. Each incarnation has the metadata service compare a
-//! drive's mark with its state before it uses the drive.
+//! An owner records each grant on the granted drives before it writes data there. Before an incarnation uses a drive, the
+//! metadata service compares the drive's mark with the metadata.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,19 +26,20 @@ use crate::fabric::{Fabric, Request};
 use crate::metadata::{Metadata, insist};
 use crate::time::{sleep, within};
 
-/// How long a new incarnation waits for drives that are away before it opens volumes without having checked them.
+/// How long a new incarnation waits for offline drives. After this time it opens volumes without checking their marks.
 const CHECK_WAIT: Duration = Duration::from_secs(10);
 
-/// So long after the node timeout, the leader has declared the incarnations dead that only outdated metadata holds to be live.
+/// The margin beyond the stall timeout before other incarnations' checks count. By then the leader has declared dead the
+/// incarnations that are live only in outdated metadata.
 const OTHERS_WAIT: Duration = Duration::from_secs(2);
 
-/// How long a grant waits for its marks. Drives that take longer are skipped by stripes too.
+/// How long a grant waits for its marks to be written. Stripes also skip the drives that take longer.
 const WRITE_WAIT: Duration = Duration::from_millis(300);
 
-/// The pause before a mark is written again.
+/// The pause before a failed write of a mark is retried.
 const WRITE_RETRY: Duration = Duration::from_millis(100);
 
-/// Whose marks this incarnation writes, and where.
+/// The cluster and generation that this incarnation's marks name, and this node's slot on each drive.
 #[derive(Clone, Copy)]
 struct Writer {
     cluster: ClusterId,
@@ -53,10 +54,10 @@ struct Progress {
     durable: u64,
 }
 
-/// What the comparisons have shown, for all data threads.
+/// The results of comparing marks with the metadata, shared by all data threads.
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
-    /// Drives that have shown nothing that the metadata lacks.
+    /// The drives whose check has finished. Unless `is_outdated` is set, their marks show no grant that the metadata lacks.
     passed: DashSet<DriveId>,
     is_outdated: AtomicBool,
 }
@@ -65,9 +66,9 @@ pub(crate) struct Checks {
 pub(crate) struct Marks {
     env: Rc<dyn Env>,
     began: Timestamp,
-    /// `None` below level 3.
+    /// `None` below cluster level 3, which has no grant marks.
     writer: Cell<Option<Writer>>,
-    /// Read, and not yet compared.
+    /// The marks that have been read, and not yet compared with the metadata.
     found: RefCell<BTreeMap<DriveId, GrantMark>>,
     checks: Arc<Checks>,
     progress: RefCell<BTreeMap<DriveId, Progress>>,
@@ -87,7 +88,7 @@ impl Marks {
         }
     }
 
-    /// Starts to use marks once the cluster has reached their level.
+    /// Starts to use marks once the cluster's level supports them.
     pub(crate) fn follow(&self, map: &ClusterMap, node: NodeId) {
         if let Some(cluster) = map.cluster.as_ref().filter(|_| map.supports(Feature::GrantMarks)) {
             self.writer.set(Some(Writer {
@@ -106,7 +107,7 @@ impl Marks {
         self.writer.get().is_some()
     }
 
-    /// Reads a drive's mark for [`Self::check`]. Returns whether it could.
+    /// Reads a drive's mark for [`Self::check`]. Returns `false` if the read fails.
     pub(crate) async fn read(&self, drive: DriveId, device: &Device) -> bool {
         let Some(writer) = self.writer.get() else {
             return true;
@@ -136,8 +137,8 @@ impl Marks {
             .for_each(|drive| _ = self.checks.passed.insert(*drive));
     }
 
-    /// Whether `volume` may be opened. A grant that the metadata lacks has left marks on m + 1 drives of one band, so
-    /// the unchecked drives may hold m of its columns.
+    /// Whether `volume` may be opened. A grant that the metadata lacks has left marks on m + 1 drives of one band, so up to
+    /// m columns of a band may lie on unchecked drives.
     pub(crate) fn allow_opening(&self, map: &ClusterMap, volume: &Volume) -> bool {
         self.trust(map, |unchecked| {
             map.tiers(volume)
@@ -145,8 +146,10 @@ impl Marks {
         })
     }
 
-    /// Whether what the metadata takes for free space on `drive` may be deallocated. Time does not stand in for a check here,
-    /// and drives that are marked out count: outdated metadata would give up those that could show what it lacks.
+    /// Whether the space that the metadata lists as free on `drive` may be deallocated.
+    ///
+    /// Unlike for opening a volume, no timeout replaces a check. Drives that are marked out count as unchecked too, because
+    /// outdated metadata would mark out the very drives that could reveal the missing grants.
     pub(crate) fn allow_deallocating(&self, map: &ClusterMap, drive: DriveId) -> bool {
         let unchecked = map
             .drives
@@ -173,7 +176,8 @@ impl Marks {
             .is_some_and(|progress| progress.durable >= serial)
     }
 
-    /// Where agents register on demand, the checks of the others count. A registration is committed after its check.
+    /// Whether the mark of `drive` has been checked. Where agents register on demand, another live incarnation's
+    /// registration also counts, because a registration is committed only after its check.
     fn is_checked(&self, map: &ClusterMap, drive: &Drive) -> bool {
         self.checks.passed.contains(&drive.id)
             || map.registers_on_demand()
@@ -181,8 +185,8 @@ impl Marks {
                 && drive.registrations.keys().any(|id| map.is_live(*id))
     }
 
-    /// Whether the metadata may be taken for current: no drive has shown otherwise, and either the drives that are still
-    /// unchecked are `few_enough` or they have had their time.
+    /// Whether the metadata may be treated as current: no mark has shown otherwise, and either the unchecked drives are
+    /// `few_enough` or `CHECK_WAIT` has passed.
     pub(crate) fn trust(&self, map: &ClusterMap, few_enough: impl FnOnce(Vec<&Drive>) -> bool) -> bool {
         if self.checks.is_outdated.load(SeqCst) || map.outdated.is_some() {
             return false;
@@ -194,7 +198,7 @@ impl Marks {
             .drives
             .values()
             .filter(|drive| !drive.is_leaving() && !self.is_checked(map, drive));
-        // Again, since the first thread may have finished a check meanwhile.
+        // Read `is_outdated` again, since the first data thread may have finished a check meanwhile.
         few_enough(unchecked.collect()) && !self.checks.is_outdated.load(SeqCst)
     }
 }
@@ -206,14 +210,14 @@ fn cannot_hide_a_grant(map: &ClusterMap, pool: &Pool, m: u8, unchecked: &[&Drive
     map.spread(pool, own).columns(limit) <= m.into()
 }
 
-/// Notes the grant `serial` on `drives`. Returns when `needed` of them have it, or after [`WRITE_WAIT`]. The other writes
-/// go on until they succeed.
+/// Writes the mark of grant `serial` to `drives`. Returns once the mark is durable on `needed` drives, or after
+/// [`WRITE_WAIT`]. The remaining writes are retried until they succeed.
 pub(crate) async fn note_grant(fabric: &Rc<Fabric>, serial: u64, drives: &[DriveId], needed: usize) {
     let marks = &fabric.marks;
     let Some(writer) = marks.writer.get() else {
         return;
     };
-    // A node has one slot on each drive, so one thread writes it.
+    // A node has one slot on each drive, so only the first data thread writes marks.
     let (done, noted) = oneshot::channel();
     let request = || Request::NoteGrant {
         serial,
@@ -248,7 +252,7 @@ pub(crate) async fn note_grant(fabric: &Rc<Fabric>, serial: u64, drives: &[Drive
     within(&*marks.env, WRITE_WAIT, enough).await;
 }
 
-/// Writes the mark of `drive` until it is the latest.
+/// Writes the mark of `drive` until the latest serial number is durable, or the drive is removed.
 async fn write_marks(fabric: Rc<Fabric>, writer: Writer, drive: DriveId) {
     let this = &fabric.marks;
     while fabric.knows(drive) {
@@ -272,7 +276,7 @@ async fn write_marks(fabric: Rc<Fabric>, writer: Writer, drive: DriveId) {
             _ => sleep(&*this.env, WRITE_RETRY).await,
         }
     }
-    // The drive may be added again.
+    // Reset to idle, so that a new writer task starts if the drive is added again.
     if let Some(progress) = this.progress.borrow_mut().get_mut(&drive) {
         progress.wanted = progress.durable;
     }

@@ -1,41 +1,46 @@
-//! How one drive is reached, and what ownership needs of it: NVMe reservations, in the name of one incarnation.
+//! The transport to one drive, and the NVMe reservation commands that an incarnation sends there for leases and fences.
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use weft_block::Device;
 use weft_proto::id::HostId;
 
-/// One drive, reached through its own server's guard or over the fabric. Both check every command against its
-/// reservations.
+/// One incarnation's transport to one drive: local, or over the fabric. On both routes, every command is checked against the
+/// drive's reservation.
 ///
-/// Drives hold a *Write Exclusive – All Registrants* reservation, persistent through power loss where they can.
+/// Drives hold a *Write Exclusive – All Registrants* reservation, which persists through power loss if the drive supports
+/// that.
 pub trait Reach {
-    /// `None` while it cannot be reached.
+    /// Returns the device for I/O, or `None` while the drive is unreachable.
     fn device(&self) -> Option<Device>;
 
-    /// Registers this incarnation. Called once per drive, and again only after the drive has forgotten its reservation:
-    /// a registration that is missing while the reservation is in force means fenced.
+    /// Registers this incarnation with the key `own`.
+    ///
+    /// Called once per drive, and again only after the drive has lost its reservation. A registration that is missing while
+    /// the reservation is in force means that the incarnation has been fenced.
     fn register(&self, own: ReservationKey) -> LocalBoxFuture<'static, Result<(), FenceError>>;
 
-    /// Who is registered, and whether the reservation is in force.
+    /// Returns the registrants, and whether the reservation is in force.
     fn report(&self) -> LocalBoxFuture<'static, Result<ReservationReport, FenceError>>;
 
-    /// Removes `victim` and completes only when none of its commands is left in execution on the drive.
+    /// Removes the registration of `victim`. Completes only when none of the victim's commands is left in execution on the
+    /// drive.
     fn preempt_and_abort(
         &self,
         own: ReservationKey,
         victim: ReservationKey,
     ) -> LocalBoxFuture<'static, Result<(), FenceError>>;
 
-    /// Puts the cluster's reservation back in force where the drive has forgotten it, as third parties' do that do not
-    /// persist it. On our own servers' drives that is their own agent's part, and there is nothing to do here.
+    /// Puts the cluster's reservation back in force on an external drive that does not persist reservations. Does nothing
+    /// for an agent's drive, whose agent restores the reservation.
     fn restore_reservation(&self) -> LocalBoxFuture<'static, Result<(), FenceError>> {
         async { Ok(()) }.boxed_local()
     }
 
-    /// Whether it is proven that no write can land any more that was sent through this transport and completed with an
-    /// unknown outcome before this call. The passing of time is never a proof. It says nothing about writes that are
-    /// still outstanding.
+    /// Whether it is proven that no write in doubt on this transport can still land.
+    ///
+    /// The proof covers the writes that completed with an unknown outcome before this call, and not the writes still in
+    /// flight. The passing of time is never a proof.
     fn unknown_writes_ended(&self) -> LocalBoxFuture<'static, bool> {
         async { false }.boxed_local()
     }
@@ -46,8 +51,10 @@ pub trait Reach {
         None
     }
 
-    /// For a target that may answer Preempt and Abort with a conflict while commands of `victim` are still executing:
-    /// proves in another way that none is. `None` for a target whose conflict waits for them, as that of agents does.
+    /// Proves that no command of `victim` is still executing, after Preempt and Abort has completed with a conflict.
+    ///
+    /// Needed for a target that may report the conflict while such commands are executing. `None` for a target that waits
+    /// for these commands before it reports the conflict, as agents do.
     fn confirm_fence(
         &self,
         _own: ReservationKey,
@@ -70,22 +77,22 @@ pub struct ReservationReport {
     pub registrants: Vec<(HostId, ReservationKey)>,
 }
 
-/// Why a drive could not be asked or did not comply.
+/// Why a reservation command failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FenceError {
-    /// No answer in time, or not connected: the drive is unreachable for this takeover.
+    /// The command timed out, or the drive is not connected. The drive counts as unreachable for this takeover.
     #[error("drive unreachable")]
     Unreachable,
-    /// This incarnation is not registered: it has been fenced, or the drive forgot.
+    /// This incarnation is not registered: it has been fenced, or the drive has lost the registration.
     #[error("not registered")]
     NotRegistered,
-    /// The reservation is not in force: the drive forgot it, and is not trusted before it is back.
+    /// The drive has lost its reservation, and is not trusted until the reservation is in force again.
     #[error("reservation not in force")]
     NotInForce,
-    /// NVMe's "Reservation Conflict": whoever asks is not registered, or the victim is not.
+    /// NVMe's "Reservation Conflict": the sender or the victim is not registered.
     #[error("reservation conflict")]
     Conflict,
-    /// The drive refused in another way.
+    /// The drive failed the command with another status.
     #[error("drive refused with status {status:#06x}")]
     Refused {
         /// NVMe status, type and code as in the completion queue entry's bits 15:1.

@@ -1,4 +1,4 @@
-//! Decides what to do with each band of one volume. Pure: it sees the map and the bands, and returns tasks.
+//! Decides how to heal each band of one volume. Pure: the input is the map and the bands, and the output is a list of tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,10 +13,10 @@ use weft_state::{ClusterMap, Feature};
 use weft_volume::seams::Timestamp;
 use weft_volume::usage::BandUsage;
 
-/// Tasks in one plan. The volume is planned again when they are done.
+/// Most tasks in one plan. The volume is planned again when these tasks are done.
 const TASKS_MAX: usize = 1024;
 
-/// A band of which less than one part in this many is live is relocated and not rebuilt.
+/// A band is sparse if its live bytes are less than its capacity divided by this. A sparse band is relocated, not rebuilt.
 const SPARSE_DIVISOR: u64 = 3;
 
 /// Why a band is worked on, most urgent first.
@@ -28,7 +28,7 @@ pub(super) enum Reason {
     Separate,
     /// A column is on a drive that is being drained.
     Drain,
-    /// The band has another geometry than the volume, or lies outside its pools.
+    /// The band's geometry differs from the volume's, or the band lies outside the volume's pools.
     Reencode,
     /// A column is on a drive that is fuller than the others.
     Rebalance,
@@ -39,36 +39,36 @@ pub(super) enum Reason {
 pub(super) enum Action {
     /// Put this column on another drive.
     Replace(u8),
-    /// Move its live blocks, so that a checkpoint frees it.
+    /// Copy the band's live blocks to other bands, so that a checkpoint frees the band.
     Relocate,
 }
 
-/// One piece of work. Tasks sort by urgency.
+/// One action on one band. Tasks sort by urgency, most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Task {
-    /// Failures that the band can still take, if it misses a column, and otherwise `u8::MAX`.
+    /// The further failures that the band survives. `u8::MAX` if the band misses no column, or has no column to move.
     pub(super) spare: u8,
     pub(super) reason: Reason,
-    /// It holds neither the root nor the page map, whose loss would take the whole volume.
+    /// The band holds neither the root nor the page map, whose loss would lose the whole volume.
     pub(super) is_data_only: bool,
     pub(super) band: BandId,
     pub(super) action: Action,
-    /// Its part of [`HealingProgress`].
+    /// The bytes that the task accounts for in [`HealingProgress`].
     pub(super) bytes: u64,
-    /// About as much is written.
+    /// An estimate of the bytes that the task writes.
     pub(super) written_bytes: u64,
 }
 
-/// What earlier tasks on a band have come to.
+/// The outcome of earlier tasks on a band.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct History {
     /// No task starts before this time.
     pub(super) retry_at: Timestamp,
     /// Failures in a row.
     pub(super) failures: u32,
-    /// The last task was a relocation. The band is still there, so a rebuild gets its turn.
+    /// The last task was a relocation. If the band still exists, the next task is a rebuild where possible.
     pub(super) was_relocated: bool,
-    /// Why the last task failed, if an operator can do something about it.
+    /// Why the last task failed, if an operator can remove the cause.
     pub(super) blocked: Option<Blocked>,
 }
 
@@ -81,7 +81,7 @@ pub(super) struct Situation<'a> {
     pub(super) volume: &'a Volume,
     /// The volume's geometry in `pool`, which is its own pool or its fast pool.
     pub(super) geometry: Geometry,
-    /// The bands that lie in neither.
+    /// The bands that lie neither in the volume's own pool nor in its fast pool.
     pub(super) displaced: &'a BTreeSet<BandId>,
     /// The drives that this owner cannot read.
     pub(super) missing: &'a MissingDrives,
@@ -95,11 +95,11 @@ pub(super) struct Situation<'a> {
 pub(super) struct Plan {
     /// The tasks that can start now, most urgent first, and at most one for each band.
     pub(super) tasks: Vec<Task>,
-    /// Bands that the write path has to leave first.
+    /// Open bands that have to be sealed before a task can work on them.
     pub(super) to_seal: BTreeSet<BandId>,
     /// Bands that only wait for a checkpoint to free them.
     pub(super) to_free: Vec<BandId>,
-    /// All that is left, including what cannot start now.
+    /// All remaining work, including the work that cannot start now.
     pub(super) progress: HealingProgress,
 }
 
@@ -115,7 +115,7 @@ impl Reason {
     }
 }
 
-/// What the plans of all volumes of a pool need to know of its drives.
+/// The facts about a pool's drives that the plans of all the pool's volumes share.
 pub(super) struct PoolView {
     leaving: BTreeMap<DriveId, Reason>,
     rule: Rule,
@@ -233,7 +233,7 @@ impl Plan {
     }
 }
 
-/// A drive that is drained while it does not work is rebuilt.
+/// Returns why columns leave `drive`. A draining drive that is out or not in service counts as a rebuild.
 fn reason_to_leave(map: &ClusterMap, drive: &Drive) -> Reason {
     match drive.out.is_none() && map.in_service(drive) {
         true => Reason::Drain,
@@ -249,7 +249,7 @@ struct Planner<'a> {
     has_full_width: bool,
     /// New bands avoid the drives that are leaving.
     has_other_band: bool,
-    /// They also keep the pool's limit.
+    /// New bands avoid the drives that are leaving, and also keep the pool's limit of columns per failure domain.
     has_separated_band: bool,
 }
 
@@ -263,7 +263,7 @@ impl Planner<'_> {
             .collect();
         let limit = self.limit(band);
         for mut group in self.placed.beyond(limit, band) {
-            // Of the columns that are not leaving anyway, the first ones stay.
+            // Of the domain's columns that are not leaving anyway, the first `limit.shards` stay and the others move.
             group.retain(|column| leaving.iter().all(|(_, other)| other != column));
             leaving.extend(
                 group
@@ -337,7 +337,7 @@ impl Planner<'_> {
         let is_displaced = displaced.contains(&band.id);
         let leaves_a_drive = is_displaced || leaving.iter().any(|(reason, _)| *reason != Reason::Separate);
         if !usage.sealed {
-            // Leaving one exposed band for another would never end.
+            // Seal only if the next band would be better placed. Replacing an exposed band with another would never end.
             return (self.has_separated_band || self.has_other_band && leaves_a_drive)
                 .then_some(Choice::Seal)
                 .ok_or(Blocked::NoSpareDomain);
@@ -354,16 +354,16 @@ impl Planner<'_> {
         let lacks_room = pressure.map_or(pool.tight, |pressure| {
             pressure.is_short || pressure.admission.refuses_copies()
         });
-        // The pool has admitted the data of a displaced band already, so that waits only for free bands.
+        // The pool has already admitted the data of a displaced band, so such a band waits only for free bands.
         let must_wait = if is_displaced {
             pool.pressure.is_short
         } else {
             lacks_room && grows
         };
         let reencodes = is_stale && self.has_full_width && !must_wait;
-        // A band with little live data may go into narrower bands, which gives its data full redundancy without a
-        // spare failure domain.
-        // So does a band that is too wide to be separated, while the pool has the space.
+        // A band with little live data may be relocated into narrower bands, which gives its data full redundancy without a
+        // spare failure domain. The same holds for a band that is too wide to keep the pool's limit, while the pool has the
+        // space.
         let narrows = is_sparse && !leaving.is_empty() || self.is_too_wide(band, leaving) && !lacks_room;
         let relocates = reencodes || narrows && self.has_separated_band;
         let replace = match leaving.first() {
@@ -389,8 +389,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Whether a drive that may return could hold the only shards of a stripe, because other drives are outdated. A
-    /// rebuild would not find that stripe, and make its loss final.
+    /// Whether a missing drive that may return could hold the only shards of a stripe, because other drives are outdated. A
+    /// rebuild would not find that stripe, and would make the loss final.
     fn awaits_drives(&self, band: &Band) -> bool {
         let Situation {
             map, volume, missing, ..
@@ -412,7 +412,8 @@ impl Planner<'_> {
         view.rule.band_limit(geometry, band.geometry)
     }
 
-    /// Whether `band` breaks the pool's limit, and could not keep it even with all drives in service.
+    /// Whether `band` breaks the pool's limit of columns per failure domain, and would do so even with all drives in
+    /// service.
     fn is_too_wide(&self, band: &Band, leaving: &[(Reason, u8)]) -> bool {
         let Situation { map, view, .. } = *self.situation;
         map.supports(Feature::PlacementRules)

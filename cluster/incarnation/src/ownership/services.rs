@@ -1,7 +1,8 @@
-//! Carries out what the map asks of a served volume: snapshots, flattening, its codec and its key (`docs/design/snapshots.md`),
-//! and de-duplication.
+//! Carries out the data services that the map requests for a served volume: snapshots, flattening, compression, key changes
+//! (`docs/design/snapshots.md`), and de-duplication.
 //!
-//! Each duty is a task that lives as long as the engine serves. None is ever cancelled, since it may be in a checkpoint.
+//! Each service has a task that lives as long as the engine serves. No task is ever cancelled, since a task may be in the
+//! middle of a checkpoint.
 
 mod sharing;
 mod store;
@@ -30,33 +31,34 @@ use super::{Ownership, describe};
 use crate::healing::budget::Unslotted;
 use crate::published::Subscriber;
 
-/// Longest time for which a volume's writes wait for the rest of its group.
+/// Longest time for which a volume's writes are held while the other volumes of a snapshot group are cut.
 const HOLD_MAX: Duration = Duration::from_secs(1);
 
 /// Pause before work that has failed is tried again.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Pause between two looks for a key that is missing. Hosts are waiting.
+/// Pause between two polls for a missing cluster key. It is short, because hosts are waiting.
 const KEY_RETRY: Duration = Duration::from_millis(100);
 
 /// What volumes need from outside their owner: other volumes' snapshots, and cluster keys. No call waits.
 pub trait Resources {
-    /// Returns the way to a clone's base, unless that does not exist.
+    /// Returns a reader of a clone's base, or `None` if the base does not exist.
     fn base(&self, base: &services::Base) -> Option<Rc<dyn Base>>;
     /// Returns the base of `clone` in the form in which the clone's filters store blocks.
     fn below_filters(&self, _clone: &Volume, base: Rc<dyn Base>) -> Rc<dyn Base> {
         base
     }
-    /// Returns the cipher of an encrypted volume, if its cluster key is at hand.
+    /// Returns the cipher of an encrypted volume, or `None` if this node lacks the volume's cluster key.
     fn cipher(&self, volume: &Volume) -> Option<Rc<dyn Cipher>>;
-    /// Wraps a volume's key with another cluster key, if both are at hand.
+    /// Wraps a volume's key with another cluster key. Returns `None` unless this node has both cluster keys.
     fn rewrap(&self, volume: &Volume, cluster_key: &str) -> Option<WrappedKey>;
-    /// Returns the way to the blocks of a volume that is served anywhere, if this node has one.
+    /// Returns access to the blocks of a volume, whichever node serves the volume. `None` if this node cannot provide
+    /// access.
     fn blocks(&self, _volume: VolumeId) -> Option<Rc<dyn Blocks>> {
         None
     }
 
-    /// Returns a page of the blocks in which two snapshots of a store may differ, or `None` if it does not respond.
+    /// Returns a page of the blocks in which two snapshots of a store may differ, or `None` if the store does not respond.
     fn store_changes(
         &self,
         _since: &services::Base,
@@ -66,12 +68,12 @@ pub trait Resources {
         Box::pin(std::future::ready(None))
     }
 
-    /// Returns the memory for the lists of one pass of de-duplication.
+    /// Returns the memory budget, in bytes, for the lists of one de-duplication pass.
     fn dedup_memory_bytes(&self) -> usize {
         0
     }
 
-    /// Returns this thread's part of the node's read cache, if it has one.
+    /// Returns this thread's part of the node's read cache, or `None` without a read cache.
     fn read_cache(&self) -> Option<Rc<weft_volume::read_cache::ReadCache>> {
         None
     }
@@ -87,7 +89,7 @@ struct Served {
 }
 
 impl Ownership {
-    /// Tells a volume that is about to open of its base, its encryption and a revert.
+    /// Configures a volume that is about to open with its base, its encryption and any pending revert.
     pub(super) fn prepare_services(&self, opening: &Opening, volume: &Volume) {
         let services = &volume.services;
         if let Some(base) = &services.base {
@@ -105,7 +107,7 @@ impl Ownership {
         }
     }
 
-    /// Unlocks a volume that has been opened, if its key is at hand, and starts its duties.
+    /// Unlocks an opened volume if its key is available, and starts the tasks of its data services.
     pub(super) fn start_services(self: &Rc<Self>, volume: VolumeId, owner: Owner, engine: &Engine) {
         let served = Served {
             ownership: Rc::clone(self),
@@ -127,7 +129,7 @@ impl Ownership {
     }
 }
 
-/// A base of this size that a recovery has not found. Its blocks are lost.
+/// Stands in for a base that a recovery has not found. The field is the base's size in bytes. Every read fails.
 struct Missing(u64);
 
 impl Base for Missing {
@@ -145,19 +147,19 @@ impl Base for Missing {
 }
 
 impl Served {
-    /// Returns the volume if `map` has a say over this epoch.
+    /// Returns the volume's entry in `map`, unless the map is outdated or names another owner or epoch.
     fn found<'a>(&self, map: &'a ClusterMap) -> Option<&'a Volume> {
         let found = map.volumes.get(&self.volume).filter(|_| map.outdated.is_none());
         found.filter(|found| found.phase.owner() == Some(self.owner))
     }
 
-    /// Waits for a map that has not been looked at. Returns `None` once the engine no longer serves.
+    /// Waits for a map that this task has not seen yet. Returns `None` once the engine no longer serves.
     async fn next_map(&self, maps: &mut Subscriber<Arc<ClusterMap>>) -> Option<Arc<ClusterMap>> {
         select(pin!(maps.changed()), pin!(self.engine.ended())).await;
         self.engine.is_serving().then(|| maps.borrow_and_update().clone())
     }
 
-    /// Lets the next root record the volume as `map` has it.
+    /// Passes the volume's description from `map` to the engine, which records it in the next root.
     fn describe(&self, map: &ClusterMap, found: &Volume) {
         if let Some(description) = describe(map, found) {
             self.engine.describe(description);
@@ -192,7 +194,7 @@ impl Served {
                 .filter(|id| !services.snapshots.contains_key(id))
                 .peekable();
             if deleted.peek().is_some() {
-                // No root may record a snapshot that its layers lack.
+                // Update the description first: a root must not list a snapshot that the root's layers lack.
                 self.describe(&map, found);
                 deleted.for_each(|id| self.engine.delete_snapshot(*id));
             }
@@ -223,7 +225,7 @@ impl Served {
                             })
                             .await
                         }
-                        // The next owner decides.
+                        // The next owner confirms or aborts the snapshot.
                         false if !self.engine.is_serving() => return,
                         false => {
                             self.propose(ServiceCommand::AbortSnapshot {
@@ -239,10 +241,10 @@ impl Served {
         }
     }
 
-    /// Takes a snapshot that the engine does not have. Returns whether a root names it.
+    /// Takes a snapshot that the engine does not have. Returns whether a root names the snapshot.
     async fn take(&self, id: SnapshotId, snapshot: &Snapshot) -> bool {
         let is_wanted = || self.state_of(&self.ownership.map(), id).is_some();
-        // An earlier owner has cut it, and that point has passed.
+        // In any other state an earlier owner has cut the snapshot, and that point in time cannot be captured again.
         if snapshot.state != SnapshotState::Requested || !is_wanted() {
             return false;
         }
@@ -268,8 +270,8 @@ impl Served {
         Some(self.found(map)?.services.snapshots.get(&id)?.state)
     }
 
-    /// Holds writes back from the cut, which has just been made, until the whole group is cut. Returns whether that was in
-    /// time.
+    /// Holds the volume's writes, right after its cut, until every volume of the snapshot group is cut. Returns whether the
+    /// group was cut within `HOLD_MAX`.
     async fn hold_for_group(&self, snapshot: SnapshotId) -> bool {
         let (volume, epoch) = (self.volume, self.owner.epoch);
         let _hold = (!planted(Bug::GroupDoesNotHold)).then(|| self.engine.hold_writes());
@@ -314,9 +316,10 @@ impl Served {
         }
     }
 
-    /// Flattens the clone for as long as the map asks for that. Returns whether it has finished.
+    /// Flattens the clone for as long as the map requests flattening. Returns whether the flattening has finished.
     async fn flatten(&self) -> bool {
-        // `Some` while the map asks for the flattening, with whether the leader has started it.
+        // `None` once the map no longer requests flattening. `Some(true)` if the leader started the flattening to close a
+        // gap.
         let request = || {
             let map = self.ownership.map();
             let services = &self.found(&map)?.services;

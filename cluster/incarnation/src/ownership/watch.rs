@@ -1,4 +1,4 @@
-//! What an incarnation watches of all its volumes: what they take together, and whether their hosts get answers.
+//! Periodic checks of all volumes of an incarnation: the total size of their logs and caches, and their leases.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,21 +15,22 @@ use crate::silenced::{Change, Patience};
 use crate::threads::Activity;
 use crate::time::within;
 
-/// Between two looks at what all volumes take together.
+/// The interval between checks of the total log and cache size.
 const BOUNDS_LOOK: Duration = Duration::from_millis(200);
 
-/// Between two looks at who has a lease.
+/// The interval between checks of the engines' leases.
 const LEASE_LOOK: Duration = Duration::from_millis(500);
 
-/// How long beyond the node timeout an owner hopes for most drives to answer again before it leaves its volumes to others.
-/// They then take longer to serve than such a short break would have lasted.
+/// How long beyond the node timeout an owner waits for most drives to respond again, before it ends its incarnation. After a
+/// shorter outage, waiting is faster than a takeover by other nodes.
 const CUT_OFF: Duration = Duration::from_secs(4);
 
-/// A longer gap between two looks is a pause of this thread, during which no drive could be heard.
+/// A longer gap between two lease checks means that this thread was paused, and could not have received any drive's
+/// response.
 const OWN_PAUSE: Duration = LEASE_LOOK.saturating_mul(4);
 
 impl Ownership {
-    /// Keeps what all volumes of this node take together within bounds, for as long as the incarnation lives.
+    /// Keeps the total log and cache size of this node's volumes within the bounds, for as long as the incarnation lives.
     pub async fn keep_within_bounds(self: Rc<Self>) {
         let Parts {
             bounds,
@@ -38,8 +39,9 @@ impl Ownership {
             ..
         } = &self.parts;
         let mut cache_limit = settings.map.cache_bytes;
-        // One that waits for its drives keeps no other from its checkpoint, and its log is none that others could make
-        // shorter.
+        // The volumes with a checkpoint in flight. A checkpoint that waits for its drives must not delay the checkpoints of
+        // other volumes. The log of a busy volume is left out of the total, because other checkpoints cannot shorten that
+        // log.
         let busy: Rc<RefCell<BTreeSet<VolumeId>>> = Rc::default();
         loop {
             self.tick(self.bounds_period()).await;
@@ -75,9 +77,11 @@ impl Ownership {
         }
     }
 
-    /// Tells of engines that have been without a lease for a while, and of those that have it again, for as long as the
-    /// incarnation lives. That ends when it alone is cut off from the drives: the leader still hears from it, and would
-    /// leave its volumes to it for ever.
+    /// Tells the observer when an engine has lost its lease for a while, and when the lease returns. Runs for as long as the
+    /// incarnation lives.
+    ///
+    /// Ends the incarnation if it alone is cut off from the drives. The leader still receives the incarnation's heartbeats,
+    /// and would otherwise never assign the volumes to another node.
     pub async fn watch_leases(self: Rc<Self>) {
         let Parts {
             env,
@@ -101,7 +105,7 @@ impl Ownership {
                 let leases = engines
                     .iter()
                     .map(|(volume, engine)| ((*volume, engine.epoch()), engine.is_leased()));
-                // Whole periods, so that the jitter of a wake-up does not add one to the timeout.
+                // Round the time to whole periods, so that the jitter of a wake-up does not add a period to the timeout.
                 patience.look(fabric.next_multiple(LEASE_LOOK), leases)
             };
             for change in changes {
@@ -127,7 +131,8 @@ impl Ownership {
                 silenced.map(|(_, engine)| engine.clone()).collect()
             };
             silenced.iter().for_each(Engine::seek_lease);
-            // Without a leader nobody would take the volumes, and the map does not say either who else is down.
+            // Without a leader no other node would take the volumes over, and the map would not show which other nodes are
+            // down.
             if now.since(resumed_at) > CUT_OFF
                 && self.is_cut_off()
                 && self.hears_leader().await
@@ -141,8 +146,11 @@ impl Ownership {
         }
     }
 
-    /// Whether a volume is owned here and not served, and most servers and boxes whose drives should answer have not
-    /// been heard of for a while. One that is lost with many drives says nothing about this incarnation.
+    /// Whether a volume that is owned here is not served, and most nodes and external targets with drives in service have
+    /// not responded for a while.
+    ///
+    /// Nodes and targets are counted, not drives: the loss of one target with many drives says nothing about this
+    /// incarnation.
     fn is_cut_off(&self) -> bool {
         let Parts { fabric, map, .. } = &self.parts;
         let map = map.borrow();
@@ -163,7 +171,7 @@ impl Ownership {
         2 * homes.values().filter(|is_lost| **is_lost).count() > homes.len()
     }
 
-    /// Whether the metadata service answers now: it is asked to record what it has on record.
+    /// Whether the metadata service replies now. The probe is a command that changes nothing.
     async fn hears_leader(&self) -> bool {
         let Parts {
             metadata,

@@ -1,4 +1,5 @@
-//! Which engine serves when epochs of one volume follow each other on one incarnation, in simulated time.
+//! Tests of one incarnation's ownership of volumes, in simulated time: successive epochs, registrations, leases and
+//! checkpoints.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,15 +41,15 @@ const DRIVE_MIB: u32 = 64;
 /// Limit on the logs of all volumes of the node together. It is far below the limit of one volume.
 const NODE_LOG_BYTES: u64 = 128 << 10;
 
-/// The metadata service: the real state, which commits at once, and whose answers to hand-overs may be lost.
+/// A metadata service with the real state machine. It commits at once, and can lose the replies to handovers.
 #[derive(Clone)]
 struct Service {
     state: Rc<RefCell<ClusterState>>,
     map: Rc<Published<Arc<ClusterMap>>>,
     loses_answers: Rc<Cell<bool>>,
-    /// Has no leader: nothing is answered.
+    /// The service has no leader, so every proposal fails without a reply.
     is_headless: Rc<Cell<bool>>,
-    /// What somebody else proposes, and which command it comes just before.
+    /// Another proposer's command, which is applied just before the first proposal that matches the predicate.
     meanwhile: Rc<RefCell<Option<(Awaited, Command)>>>,
 }
 
@@ -122,7 +123,7 @@ impl Metadata for Service {
     }
 }
 
-/// A drive that does what it is asked, unless the way to it is cut.
+/// A drive on which every reservation command succeeds. While `cut` is set, the drive is unreachable for I/O and reports.
 struct Willing {
     device: Device,
     cut: Rc<Cell<bool>>,
@@ -157,7 +158,7 @@ impl Reach for Willing {
     }
 }
 
-/// What hosts are told.
+/// The engines that currently serve hosts, as the observer sees them.
 #[derive(Default)]
 struct Shown(RefCell<BTreeMap<VolumeId, (Epoch, Engine)>>);
 
@@ -185,7 +186,7 @@ fn new_drive(number: u32) -> NewDrive {
     }
 }
 
-/// Three nodes with a drive each, all registered everywhere, and a volume of 1+1.
+/// Creates three nodes with one drive each, registers every incarnation on every drive, and adds a 1+1 volume.
 fn cluster(service: &Service) {
     service.must(Command::Init(Cluster {
         id: ClusterId([1; 16]),
@@ -222,7 +223,7 @@ fn cluster(service: &Service) {
     add_pool_with_volume(service, VOLUME, DriveClass::Tlc);
 }
 
-/// Creates a pool of 1+1 on the drives of `class`, and a volume in it. Both have the number of `volume`.
+/// Creates a 1+1 pool on the drives of `class`, and a volume in that pool. The pool's ID has the same number as `volume`.
 fn add_pool_with_volume(service: &Service, volume: VolumeId, class: DriveClass) {
     let number = volume.0 as u8;
     service.must(Command::CreatePool(NewPool {
@@ -265,12 +266,12 @@ fn take_over_volume(service: &Service, volume: VolumeId) {
     });
 }
 
-/// The first node's incarnation, whose volumes are watched.
+/// The first node's incarnation under test, with its simulated surroundings.
 struct Scene {
     world: Rc<World>,
     service: Service,
     fabric: Rc<Fabric>,
-    /// Whether the drives of other nodes are out of reach.
+    /// Whether the drives of other nodes are unreachable.
     cut: Rc<Cell<bool>>,
     shown: Rc<Shown>,
     ownership: Rc<Ownership>,
@@ -354,7 +355,7 @@ fn willing(cut: &Rc<Cell<bool>>) -> Willing {
     }
 }
 
-/// Every drive of the cluster, as this incarnation reaches it.
+/// Returns a fabric with every drive of the cluster. `cut` makes all drives but the first unreachable.
 fn fabric(incarnation: IncarnationId, env: &Rc<dyn Env>, cut: &Rc<Cell<bool>>) -> Rc<Fabric> {
     let identity = IncarnationIdentity {
         incarnation,
@@ -370,7 +371,7 @@ fn fabric(incarnation: IncarnationId, env: &Rc<dyn Env>, cut: &Rc<Cell<bool>>) -
     fabric
 }
 
-/// Found by the simulator (seed 8453694): the engine of the new epoch went with the task of the old one.
+/// The old epoch's task ends late, and must not remove the engine of the new epoch.
 #[test]
 fn an_owner_that_hears_late_of_its_hand_over_still_serves_what_it_has_taken_over_since() {
     let scene = Scene::new();
@@ -386,7 +387,7 @@ fn an_owner_that_hears_late_of_its_hand_over_still_serves_what_it_has_taken_over
     assert_eq!(scene.served(), None);
     assert_eq!(service.state.borrow().map.volumes[&VOLUME].epoch, Epoch(2));
 
-    // Whoever was given the volume dies before it serves, and the first node gets it back.
+    // The target of the move dies before it serves, and the first node takes the volume over again.
     let incarnation = IncarnationId(2);
     service.must(Command::MarkDead { incarnation });
     take_over(service);
@@ -465,7 +466,7 @@ fn a_drive_that_refuses_a_registration_costs_the_others_nothing() {
     );
 }
 
-/// The leader hears from it, and would leave its volumes to it.
+/// The leader still receives such an owner's heartbeats, and would never reassign the volumes by itself.
 #[test]
 fn an_owner_that_alone_has_lost_the_drives_leaves_its_volumes_to_others() {
     for (others_live, is_headless) in [(true, false), (false, false), (true, true)] {
@@ -495,7 +496,7 @@ fn an_owner_that_alone_has_lost_the_drives_leaves_its_volumes_to_others() {
     }
 }
 
-/// A drive of the one box of a third party.
+/// Returns a drive of the cluster's only external target.
 fn drive_of_a_box(number: u32) -> NewDrive {
     NewDrive {
         home: DriveHome::ThirdParty {
@@ -509,7 +510,7 @@ fn drive_of_a_box(number: u32) -> NewDrive {
     }
 }
 
-/// One failure domain, which redundancy covers, and which nobody declares to be down.
+/// An external target is one failure domain, which redundancy covers. The leader never declares the target down.
 #[test]
 fn an_owner_that_is_served_outlives_a_box_with_most_of_the_drives() {
     let scene = Scene::new();
@@ -605,8 +606,8 @@ fn a_volume_that_waits_for_its_drives_does_not_delay_the_checkpoints_of_others()
         engine.write(Lba(0), &blocks, Durability::Durable)
     };
 
-    // A checkpoint resets the log when it starts. Stripes that are sent after that make this volume's log the longest,
-    // and no further checkpoint can shorten it while the first one waits.
+    // A checkpoint resets the log when it starts. The stripes that are sent afterwards make this volume's log the longest,
+    // and no further checkpoint can shorten that log while the first checkpoint waits.
     for drive in world.all_drives() {
         drive.set_health(Health::Stalled);
     }
@@ -642,7 +643,7 @@ fn a_volume_that_waits_for_its_drives_does_not_delay_the_checkpoints_of_others()
         "the other volume waited throughout"
     );
 
-    // Once its drives are back, the limit applies to that volume again.
+    // Once the stalled drives are back, the limit applies to the waiting volume again.
     for drive in world.all_drives() {
         drive.set_health(Health::Serving);
     }
@@ -656,7 +657,7 @@ fn a_volume_that_waits_for_its_drives_does_not_delay_the_checkpoints_of_others()
     assert!(waiting.log_bytes() <= NODE_LOG_BYTES);
 }
 
-/// Found by the simulator (seed 26215081): a late copy of a refused request was granted a band that stayed for ever.
+/// A late copy of a refused request can be granted a band that the owner does not know. Healing must free that band.
 #[test]
 fn a_band_that_the_owner_never_heard_of_does_not_keep_a_drive_in_use() {
     let scene = Scene::new();
