@@ -1,4 +1,4 @@
-//! The other end of a connection.
+//! The authenticated identity of a connection's peer, and the access checks for gRPC calls.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use weft_state::security::{PublicKey, Role, Subject};
 
 use crate::{Claims, Denial};
 
-/// A node, or the holder of a credential, that has proved who it is.
+/// An authenticated node, or the authenticated holder of a credential.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
     pub(crate) claims: Claims,
@@ -15,7 +15,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Returns its node, if it is one.
+    /// Returns the peer's node ID, or `None` for the holder of a credential.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
         match self.claims.subject {
@@ -24,13 +24,13 @@ impl Peer {
         }
     }
 
-    /// Returns the role of its credential. A node has none.
+    /// Returns the role of the peer's credential, or `None` for a node.
     #[must_use]
     pub fn role(&self) -> Option<&Role> {
         self.role.as_ref()
     }
 
-    /// Returns what its certificate says.
+    /// Returns the claims of the peer's certificate.
     #[must_use]
     pub fn claims(&self) -> &Claims {
         &self.claims
@@ -46,21 +46,21 @@ impl fmt::Display for Peer {
     }
 }
 
-/// Who makes a gRPC call. The listener puts it into the request's extensions.
+/// The caller of a gRPC method. The listener puts this value into the request's extensions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Anybody, where no certificate is required; or the operator of an agent that is in no cluster.
+    /// Any caller, while the cluster requires no certificate; or the operator of an agent that is in no cluster.
     Open,
-    /// A node or an operator.
+    /// A node or an operator with a valid certificate.
     Peer(Peer),
-    /// A node whose certificate has expired. It may fetch its new one.
+    /// A node whose certificate has expired. The node may fetch its new certificate.
     ExpiredNode(NodeId),
     /// The holder of a key without a valid certificate. The key may be that of a join token.
     Stranger(PublicKey, Denial),
 }
 
 impl Access {
-    /// Returns the role of the caller's credential, if it has one.
+    /// Returns the role of the caller's credential, or `None` if the caller has no credential.
     #[must_use]
     pub fn role(&self) -> Option<&Role> {
         match self {
@@ -69,7 +69,7 @@ impl Access {
         }
     }
 
-    /// Returns the name of the caller's credential, if it has one.
+    /// Returns the name of the caller's credential, or `None` if the caller has no credential.
     #[must_use]
     pub fn credential_name(&self) -> Option<&str> {
         match self {
@@ -81,10 +81,10 @@ impl Access {
         }
     }
 
-    /// Checks that the caller is `node`, or that nobody needs a certificate.
+    /// Checks that the caller is `node`, or that access is open.
     ///
     /// # Errors
-    /// Why it is not.
+    /// The caller is another peer, or has no valid certificate.
     pub fn require_node(&self, node: NodeId) -> Result<(), Denial> {
         self.require(
             |peer| peer.node() == Some(node),
@@ -92,10 +92,10 @@ impl Access {
         )
     }
 
-    /// Checks that the caller is a peer that `may` do `what`, or that nobody needs a certificate.
+    /// Checks that the caller is a peer for which `may` holds, or that access is open. `what` names the action in the error.
     ///
     /// # Errors
-    /// Why it may not.
+    /// `may` refuses the peer, or the caller has no valid certificate.
     pub fn require(&self, may: impl FnOnce(&Peer) -> bool, what: &str) -> Result<(), Denial> {
         match self {
             Self::Open => Ok(()),
