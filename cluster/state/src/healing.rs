@@ -29,64 +29,64 @@ pub enum HealCommand {
     SetOut {
         /// The drives.
         drives: BTreeSet<DriveId>,
-        /// Out, or in.
+        /// `true` marks the drives out, and `false` marks them in.
         out: bool,
-        /// Who decides.
+        /// Whether the leader or an operator decides. The leader cannot override an operator.
         by: Origin,
     },
-    /// Starts or cancels the drain of drives. It does not start without a spare failure domain and room. Cancelling
-    /// an automatic drain also resets the drive's error count.
+    /// Starts or cancels the drain of drives. A drain is refused without a spare failure domain and enough free space.
+    /// Cancelling an automatic drain also resets the drive's error count.
     SetDraining {
         /// The drives.
         drives: BTreeSet<DriveId>,
-        /// Start, or cancel.
+        /// `true` starts the drain, and `false` cancels it.
         draining: bool,
-        /// Who decides.
+        /// Whether the leader or an operator decides. The leader cannot override an operator.
         by: Origin,
     },
     /// Starts or cancels an operator's drain of a node: all its drives, and the volumes that it owns.
     SetNodeDraining {
         /// The node.
         node: NodeId,
-        /// Start, or cancel.
+        /// `true` starts the drain, and `false` cancels it.
         draining: bool,
     },
     /// Starts, extends or ends a node's maintenance.
     SetMaintenance {
         /// The node.
         node: NodeId,
-        /// The end, in seconds since 1970. `None` ends it now.
+        /// The end of the maintenance, in seconds since 1970. `None` ends the maintenance now.
         until: Option<u64>,
     },
-    /// Ends a node's maintenance, unless it has been extended since the leader saw it expire.
+    /// Ends a node's maintenance, unless the maintenance has been extended since the leader saw it expire.
     ExpireMaintenance {
         /// The node.
         node: NodeId,
         /// The leader's clock, in seconds since 1970.
         now: u64,
     },
-    /// Records how a drive works for the agents that use it.
+    /// Records a drive's condition, as the agents that use the drive experience it.
     SetCondition {
         /// The drive.
         drive: DriveId,
         /// The leader's conclusion.
         condition: DriveCondition,
     },
-    /// Raises a drive's error count. It carries the total, so that repeating it changes nothing.
+    /// Raises a drive's error count. The command carries the total, so that a repetition changes nothing.
     RecordDriveErrors {
         /// The drive.
         drive: DriveId,
-        /// The count in the proposer's map, plus the errors that it has found since.
+        /// The count in the proposer's map, plus the errors that the proposer has found since.
         total: u64,
     },
     /// Changes one setting of the policy.
     SetPolicy {
         /// The setting.
         setting: PolicySetting,
-        /// Its new value. Switches take 0 and 1.
+        /// The setting's new value. Switches take 0 and 1.
         value: u64,
     },
-    /// Frees chunks in quarantine. Their live writer has proved that no write of its own can reach them any more.
+    /// Frees chunks in quarantine. Their writer is live, and has proved that none of its writes can still reach the chunks.
     ReleaseQuarantine {
         /// The writer.
         incarnation: IncarnationId,
@@ -105,7 +105,7 @@ impl ClusterState {
             HealCommand::SetNodeDraining { node, draining } => self.set_node_draining(node, draining)?,
             HealCommand::SetMaintenance { node, until } => {
                 let node = self.map.nodes.get_mut(&node).ok_or(Refusal::NoSuchNode(node))?;
-                // The operator says that the node is repaired.
+                // By ending the maintenance, the operator declares the node repaired, which clears its fitness penalty.
                 let had_penalty = until.is_none() && std::mem::take(&mut node.fitness.penalty) > 0;
                 std::mem::replace(&mut node.maintenance_until, until) != until || had_penalty
             }
@@ -117,7 +117,7 @@ impl ClusterState {
                 self.update_drives(&BTreeSet::from([drive]), |drive| drive.condition = condition)?
             }
             HealCommand::RecordDriveErrors { drive, total } => {
-                // What an outdated drive lacks says nothing about its medium.
+                // Errors on an outdated drive come from lost writes, and say nothing about the medium.
                 let found = self.map.drives.get(&drive);
                 let is_outdated = found.is_some_and(|found| self.map.is_outdated(found));
                 !is_outdated
@@ -152,7 +152,7 @@ impl ClusterState {
         }
         self.update_drives(drives, |drive| {
             if !draining && drive.draining == Some(Origin::Automatic) {
-                // The leader would start the drain again at once.
+                // With the old error count, the leader would start the drain again at once.
                 drive.errors = 0;
             }
             decide(&mut drive.draining, draining, by);
@@ -185,7 +185,7 @@ impl ClusterState {
         })
     }
 
-    /// Updates all of `drives` or none, and returns whether one has changed.
+    /// Updates all of `drives` or none, and returns whether any drive has changed.
     fn update_drives(
         &mut self,
         drives: &BTreeSet<DriveId>,

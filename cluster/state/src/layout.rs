@@ -1,8 +1,9 @@
-//! The band directory: where volumes lie, and which chunks of which drive are taken.
+//! The band directory: the bands of each volume, and the allocated chunks of each drive.
 //!
-//! Only the voters hold it. A chunk is free, held by exactly one band, granted to one attempt of a rebuild, or in
-//! quarantine: freed while a write of its former writer may still be under way, and kept from reuse until that
-//! incarnation is fenced on the drive or has proved that its writes have ended (`docs/design/overview.md`, invariant 3).
+//! Only Raft members hold the directory. A chunk is free, held by exactly one band, granted to one attempt of a rebuild, or
+//! in quarantine. A chunk goes into quarantine if it is freed while a write of its former writer may still be in flight. The
+//! chunk is not reused until that incarnation is fenced on the drive, or has proved that its writes have ended
+//! (`docs/design/overview.md`, invariant 3).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,7 @@ use weft_proto::id::{BandId, Epoch, IncarnationId, StripeNumber};
 
 use super::space::DriveSpace;
 
-/// What a volume's data consists of.
+/// The bands and the root of one volume.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct VolumeLayout {
     /// The last published root.
@@ -21,23 +22,25 @@ pub struct VolumeLayout {
     pub root_version: u64,
     /// Every band granted and not freed.
     pub bands: BTreeMap<BandId, BandRecord>,
-    /// Where earlier epochs ended: those that still have bands, and the last one.
+    /// The stripe number at which each earlier epoch ended, for the epochs that still have bands and for the last ended
+    /// epoch.
     pub ended: Vec<(Epoch, StripeNumber)>,
-    /// Requests for bands answered in the current epoch, oldest first.
+    /// The requests for bands that were granted in the current epoch, each with its bands, oldest first.
     pub answered: Vec<(u64, Vec<BandId>)>,
     /// Fresh chunks granted to rebuilds of the current epoch and not installed yet; at most one for each column.
     #[serde(default)]
     pub replacements: Vec<GrantedReplacement>,
-    /// `root` was found on the drives by a recovery, and no owner has published one since.
+    /// `root` was found on the drives by a recovery, and no owner has published a root since.
     #[serde(default)]
     pub root_from_drives: bool,
-    /// Its space, if its last root has told. Level 7.
+    /// The volume's space usage, once a root has reported it. Level 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usage: Option<crate::admission::VolumeUsage>,
-    /// Its owner has got bands for a relocation, and has not published the root that frees their source. Level 7.
+    /// The owner has been granted bands for a relocation, and has not published the root that frees the source bands. Level
+    /// 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_relocating: bool,
-    /// What it holds outside its own pool. Level 7.
+    /// The drive space that the volume holds outside its own pool. Level 7.
     #[serde(default, skip_serializing_if = "crate::map::is_default")]
     pub spread: crate::tiers::BandSpread,
     /// The epoch to recover, if the owner of that epoch has surrendered it. Level 8.
@@ -49,48 +52,51 @@ pub struct VolumeLayout {
 /// A fresh chunk that an attempt to rebuild a column may write to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GrantedReplacement {
-    /// As granted.
+    /// The replacement, as it was granted.
     pub replacement: Replacement,
-    /// Of its chunk.
+    /// The size of the chunk.
     pub size: ChunkSize,
-    /// The only incarnation that was ever allowed to write to it.
+    /// The only incarnation that was ever allowed to write to the chunk.
     pub writer: IncarnationId,
 }
 
-/// A band and who wrote it.
+/// A band, its writer, and the state of its writes and rebuilds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BandRecord {
-    /// As granted, with the chunks as they are now.
+    /// The band as it was granted, but with the current chunk of each column.
     pub band: Band,
-    /// The only incarnation that was ever allowed to write to it, but for replaced columns.
+    /// The only incarnation that was ever allowed to write to the band, apart from the replaced columns.
     pub writer: IncarnationId,
-    /// Whether every write ever sent to it is known to have completed, but for those to `unsettled`: its writer has
-    /// said so.
+    /// Whether the writer has confirmed that all its writes to the band have completed, apart from the columns in
+    /// `unsettled`.
     pub settled: bool,
-    /// Columns that a write may still reach although the writer has settled the others.
+    /// The columns with writes in doubt: a write may still reach these columns although `settled` is set.
     #[serde(default)]
     pub unsettled: BTreeSet<u8>,
     /// Columns that a rebuild has replaced.
     #[serde(default)]
     pub replaced: BTreeMap<u8, Replaced>,
-    /// Requests of the latest attempts at the band's present version that were aborted or returned, oldest first. They
-    /// are not granted again: late copies of the grant and of its installation could install an empty chunk.
+    /// The request IDs of the latest rebuild attempts that were aborted or returned at the band's present version, oldest
+    /// first.
+    ///
+    /// These requests are not granted again: late copies of the grant and of its installation could install an empty chunk.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aborted: Vec<u64>,
 }
 
-/// The last installation of a column's chunk. Every write ever sent to it had completed by then: an attempt that cannot
-/// say so is not installed.
+/// The last installation of a rebuilt chunk in a column. Every write to the chunk had completed by then, because an attempt
+/// with a write in doubt is not installed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replaced {
     /// The only incarnation that was ever allowed to write to the chunk.
     pub writer: IncarnationId,
-    /// What was installed, by which a repeated command is known.
+    /// The installed replacement, by which a repeated command is recognised.
     pub installed: Replacement,
 }
 
 impl BandRecord {
-    /// Who may have a write to `column`'s chunk under way: `None` if every one is known to have completed.
+    /// Returns the incarnation that may still have a write to `column`'s chunk in flight, or `None` if all writes are known
+    /// to have completed.
     pub(super) fn unsettled_writer(&self, column: u8) -> Option<IncarnationId> {
         let completed =
             self.settled && !self.unsettled.contains(&column) || self.replaced.contains_key(&column);
@@ -115,10 +121,10 @@ pub struct DriveChunks {
     /// No grant on this drive has a higher serial number. Counts from level 3 on.
     #[serde(default)]
     pub last_serial: u64,
-    /// The highest write mark that was durable on the drive. 0 before the first.
+    /// The highest write mark that was durable on the drive. 0 before the first write mark.
     #[serde(default)]
     pub write_mark: u64,
-    /// Its scan set, once one has been prepared. Level 7.
+    /// The state of the drive's scan set, once a scan set has been prepared. Level 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scan: Option<crate::scan_sets::ScanState>,
 }
@@ -126,17 +132,17 @@ pub struct DriveChunks {
 /// A freed chunk that must not be reused yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quarantined {
-    /// Of the chunk.
+    /// The size of the chunk.
     pub size: ChunkSize,
-    /// Whose write may still be under way.
+    /// The incarnation whose write may still be in flight.
     pub writer: IncarnationId,
-    /// Names this stay in quarantine, so that a late release cannot end a later one. 0 below level 2.
+    /// Identifies this quarantine of the chunk, so that a late release cannot end a later quarantine. 0 below level 2.
     #[serde(default)]
     pub ticket: u64,
 }
 
 impl DriveChunks {
-    /// Chunks in quarantine, in MiB.
+    /// Returns the total size of the chunks in quarantine, in MiB.
     #[must_use]
     pub fn quarantined_mib(&self) -> u64 {
         self.quarantine
@@ -145,7 +151,7 @@ impl DriveChunks {
             .sum()
     }
 
-    /// Gives back the chunks that only waited for `writer`.
+    /// Frees the chunks that are in quarantine because of `writer`.
     pub(super) fn release_quarantine(&mut self, writer: IncarnationId) {
         let due: Vec<(u32, ChunkSize)> = self
             .quarantine
@@ -161,8 +167,8 @@ impl DriveChunks {
 }
 
 impl VolumeLayout {
-    /// The owner of `epoch` has stopped: of all that was ever sent to the epoch's bands, only what went to `but` may
-    /// still be under way.
+    /// Records that the owner of `epoch` has stopped. All writes to the epoch's bands have completed, except that writes to
+    /// the chunks in `but` may still be in flight.
     pub(super) fn settle_epoch(&mut self, epoch: Epoch, but: &[ChunkAddress]) {
         for record in self
             .bands

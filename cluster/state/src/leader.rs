@@ -1,7 +1,7 @@
 //! The leader's decisions on which incarnations are dead, and which node owns each volume. Pure: each call passes the time.
 //!
 //! - An incarnation is dead at once if its process has ended: its session breaks, and its control port refuses connections.
-//! - An incarnation is dead if it sends no heartbeat for longer than the node timeout. A new leader allows as long for
+//! - An incarnation is dead if it sends no heartbeat for longer than the node timeout. A new leader allows the same time for
 //!   sessions to arrive, and probes every control port at once, including the former leader's.
 //! - A silent incarnation whose kernel still accepts connections is stalled, and gets the longer stall timeout.
 //! - If most agents are silent while their Raft members reply, the leader resigns instead.
@@ -50,7 +50,7 @@ use roster::Roster;
 pub const SILENCE: Duration = Duration::from_millis(1000);
 /// The interval between the heartbeats of a session.
 pub const HEARTBEAT: Duration = Duration::from_millis(200);
-/// The time after which a decision is repeated if it has not been seen to take effect.
+/// The time after which a decision is repeated if the map does not show its effect.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// The longest interval between decisions. It is well below the gap that [`LeaderCore::awake`] treats as a pause.
 const LOOK: Duration = Duration::from_millis(200);
@@ -61,7 +61,7 @@ const _: () = assert!(LOOK.as_millis() * 2 < SILENCE.as_millis());
 pub enum Cause {
     /// The session broke or never started, and the control port refuses connections, so the process has ended.
     Refused,
-    /// No heartbeat arrived within the node timeout, or within the stall timeout if the kernel still answered.
+    /// No heartbeat arrived within the node timeout, or within the stall timeout if the kernel still accepted connections.
     Silent,
 }
 
@@ -107,6 +107,7 @@ pub struct LeaderCore {
 
 impl LeaderCore {
     /// Notes that this leader is running. Call it at least every [`SILENCE`] / 2, before reporting what has happened since.
+    ///
     /// After a longer pause the missing heartbeats say nothing about the agents, so every node timeout starts again.
     pub fn awake(&mut self, now: Duration) {
         let paused = self
@@ -153,7 +154,7 @@ impl LeaderCore {
             return;
         };
         heard.set_refused(false);
-        // An agent whose Raft member answers is not stalled, but loses its heartbeats on the way.
+        // An agent whose Raft member replies is not stalled: its heartbeats are being lost in the network.
         if heard
             .node
             .is_some_and(|node| !self.doubts.answering.contains(&node))
@@ -162,8 +163,8 @@ impl LeaderCore {
         }
     }
 
-    /// Returns when [`LeaderCore::decide`] is due again after a call at `now`. It is due earlier if a session starts or
-    /// breaks, a probe finishes, or the map changes.
+    /// Returns when [`LeaderCore::decide`] is due again after a call at `now`. The next call is due earlier if a session
+    /// starts or breaks, a probe finishes, or the map changes.
     #[must_use]
     pub fn due(&self, now: Duration) -> Duration {
         let repeated = self
@@ -191,7 +192,7 @@ impl LeaderCore {
         self.decide_after(now, map, None)
     }
 
-    /// Like [`Self::decide`]. If the caller knows which volumes have `changed` since the last call, no others are visited.
+    /// Like [`Self::decide`], but visits only the volumes that have `changed` since the last call, if the caller knows them.
     #[doc(hidden)]
     #[must_use]
     pub fn decide_after(
@@ -332,7 +333,7 @@ impl LeaderCore {
             .collect()
     }
 
-    /// Returns the commands that finish the deletions whose owners are dead and cannot do so.
+    /// Returns the commands that finish the deletion of volumes that have no live owner to finish it.
     fn finish_deletions(
         &mut self,
         now: Duration,
@@ -395,7 +396,8 @@ pub fn plan_moves(
     moves
 }
 
-/// Returns the candidates that present the volume or that it is pinned to, if they have its filters and are not avoided.
+/// Returns the candidates that present the volume, and the node to which the volume is pinned. Leaves out the nodes that
+/// lack the volume's filters or are avoided.
 fn presenting<'a>(
     volume: &Volume,
     map: &ClusterMap,
@@ -518,7 +520,7 @@ fn choose<'a>(
                 !map.has_filters_of(**node, volume),
                 candidate.fitness.is_unreachable,
                 Reverse(count(&candidate.reached).min(enough)),
-                // A node in maintenance may stop at any moment, while a draining one goes on serving.
+                // A node in maintenance may stop at any moment, while a draining node goes on serving.
                 candidate.is_in_maintenance,
                 candidate.fitness.is_flapping(),
                 candidate.is_draining,

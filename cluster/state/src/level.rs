@@ -1,8 +1,9 @@
 //! Cluster levels, which let agents of two releases run side by side.
 //!
-//! Every command, field, format and rule of `apply` belongs to a level, and is used only once the cluster has reached
-//! it. Below that level a newer release therefore behaves exactly as the older one, also when it replays a log. The
-//! level rises by [`Command::RaiseLevel`] alone, and never falls. `docs/design/upgrades.md` has the rules for adding one.
+//! Every command, field, format and rule of `apply` belongs to a level, and is used only once the cluster has reached that
+//! level. Below that level a newer release therefore behaves exactly like the older release, also when replaying a log. Only
+//! [`Command::RaiseLevel`] raises the level, and the level never falls. `docs/design/upgrades.md` has the rules for adding a
+//! level.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -44,9 +45,10 @@ impl Level {
     /// Agents serve drives to several data threads of one peer. In large clusters they register with drives on demand, and
     /// each volume names the nodes that present it.
     pub const SCALE: Self = Self(6);
-    /// Clusters of one to five servers: pools limit the shards on each server, and two servers survive either one.
+    /// Clusters of one to five servers: pools limit the shards on each server, and two servers survive the loss of either.
     pub const SMALL_CLUSTERS: Self = Self(7);
-    /// The cluster closes the gaps between what volumes are promised and what they have, and lowers nothing unasked.
+    /// The cluster closes the gaps between the promised and the achieved protection of volumes, and lowers protection only
+    /// with an operator's consent.
     pub const PROTECTION: Self = Self(8);
     /// The highest level that this release supports.
     pub const MAX: Self = Self::PROTECTION;
@@ -153,7 +155,7 @@ features! {
         LongNames,
         /// Volumes can be renamed, so a repeated creation is recognised by its UUID.
         Rename,
-        /// A new volume does not get the NQN of a renamed or deleted one.
+        /// A new volume does not get the NQN of a renamed or deleted volume.
         UniqueNqns,
         /// A host NQN with a control character or trailing white space is refused.
         HostNqnCheck,
@@ -201,13 +203,13 @@ features! {
         PlacementRules,
         /// A pool's default geometry can follow the number of servers.
         AutomaticGeometry,
-        /// A command can change some of a volume's limits, so that concurrent changes of the others stay.
+        /// A command can change only some of a volume's limits, so that concurrent changes of the other limits are kept.
         PartialQos,
         /// Roots carry their volume's usage, by which pools admit new data and collect garbage. Pools have quotas.
         SpaceAccounting,
-        /// The leader commits the cluster's uptime, by which the trash, retention and credentials run too.
+        /// The leader commits the cluster's uptime, which also times the trash, retention and credentials.
         Uptime,
-        /// Agents probe each other. Nodes that are unreachable or flap own no volumes, and their timeout is a setting.
+        /// Agents probe each other. Nodes that are unreachable or flap own no volumes, and the node timeout is a setting.
         Fitness,
         /// Drives have scan sets, so that a recovery reads only what no root covers.
         ScanSets,
@@ -219,11 +221,11 @@ features! {
         BackupSchedules,
         /// The map names the cluster key that the last rotation has replaced.
         FormerClusterKey,
-        /// An adapter's secrets come and go with its attachment, and a cluster can require secrets of all hosts.
+        /// An adapter's secrets are added and removed with its attachment, and a cluster can require secrets of all hosts.
         HostAccess,
         /// A volume operator cannot exceed the limits that an administrator has set for a volume.
         QosCeilings,
-        /// An authority is dropped only after an administrator has confirmed that programs have a newer one.
+        /// An authority is dropped only after an administrator has confirmed that client programs have a newer authority.
         ProgramsAuthority,
         /// One caller at a time can reserve the stop of nodes.
         StopReservations,
@@ -235,7 +237,7 @@ features! {
         Rdma,
         /// The volumes of a pool can share equal blocks.
         Dedup,
-        /// Volumes have filters, and the map says which nodes have them.
+        /// Volumes have filters, and the map lists the filters that each node has.
         Filters,
         /// The map lists the adapters that are managed over the network.
         ManagedAdapters,
@@ -256,7 +258,7 @@ features! {
         Withdrawals,
         /// The whole cluster can be shut down.
         Shutdown,
-        /// Deallocation covers the space that was freed before it first ran on a drive.
+        /// Deallocation also covers the space that was freed before deallocation first ran on a drive.
         DeallocationSweep,
     }
 }
@@ -268,8 +270,8 @@ impl fmt::Display for Level {
 }
 
 impl Command {
-    /// The level that the cluster must have before this command may enter the log, where older members could not
-    /// decode it.
+    /// Returns the level that the cluster must have before this command may enter the Raft log. Members with an older
+    /// release could not decode the command.
     #[must_use]
     pub fn level(&self) -> Level {
         // Not recursive: rustc 1.95 turns `inner.level().max(..)` in tail position into a loop with a wrong range of
@@ -287,7 +289,7 @@ impl Command {
         level
     }
 
-    /// Returns the level without that of the commands inside this one.
+    /// Returns this command's own level, ignoring the commands that it wraps.
     fn own_level(&self) -> Level {
         // No `_` arm: each new command has to state its level.
         match self {
@@ -363,7 +365,7 @@ impl Command {
             | Self::RequestMove { .. }
             | Self::Handover { .. }
             | Self::Batch(_)
-            // Only the leader proposes it, once every member is known to decode it.
+            // Only the leader proposes `RaiseLevel`, once every member is known to decode the command.
             | Self::RaiseLevel { .. } => Level::INITIAL,
             Self::SetConstant { constant, .. } => constant.level(),
             Self::Present { .. } => Level::SCALE,
@@ -449,7 +451,8 @@ impl ClusterMap {
         Ok(Command::RaiseLevel { level, supported_by })
     }
 
-    /// A node that is down does not count: it may come back with an older release.
+    /// Checks that every node's live incarnation is in `supported_by`. A node that is down fails the check, because it may
+    /// come back with an older release.
     fn check_all_support(&self, level: Level, supported_by: &BTreeSet<IncarnationId>) -> Result<(), Refusal> {
         let supports = |incarnation| self.is_live(incarnation) && supported_by.contains(&incarnation);
         let lacking = self
@@ -465,7 +468,8 @@ impl ClusterMap {
 }
 
 impl ClusterState {
-    /// Checks the reports again, since a node may have joined or been rolled back after the leader collected them.
+    /// Raises the level. Checks `supported_by` again, since a node may have joined or been rolled back after the leader
+    /// collected the reports.
     pub(super) fn raise_level(
         &mut self,
         level: Level,
@@ -480,8 +484,10 @@ impl ClusterState {
         Ok(Reply::Applied)
     }
 
-    /// Keeps an agent out whose release is too old. At level 0 this refuses nobody, as it must: the first release drops
-    /// the field. The refusal is a variant that the first release can decode and print.
+    /// Refuses an agent whose release is too old for the cluster's level.
+    ///
+    /// At level 0 no agent may be refused, because the first release drops the `max_level` field. The refusal is a variant
+    /// that the first release can decode and print.
     pub(super) fn check_agent_level(&self, max_level: Level) -> Result<(), Refusal> {
         if max_level >= self.map.level {
             return Ok(());

@@ -43,7 +43,7 @@ pub struct ClusterMap {
     pub cluster: Option<Cluster>,
     /// Servers that run an agent.
     pub nodes: BTreeMap<NodeId, Node>,
-    /// The live incarnations, and the dead ones that are not yet fenced on every drive where they are registered.
+    /// The live incarnations, and the dead incarnations that are not yet fenced on every drive where they are registered.
     pub incarnations: BTreeMap<IncarnationId, Incarnation>,
     /// The drives, including removed ones. Drive IDs are never reused.
     pub drives: BTreeMap<DriveId, Drive>,
@@ -76,7 +76,7 @@ pub struct ClusterMap {
     /// Whether this map is one node's [view](crate::delta::NodeView), which may lack volumes that exist. Never stored.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_partial: bool,
-    /// The seconds for which the cluster has had a leader. It may count too few: see [`crate::time`]. Level 7.
+    /// The seconds for which the cluster has had a leader. The count may be too low: see [`crate::time`]. Level 7.
     #[serde(default, skip_serializing_if = "is_default")]
     pub uptime: u64,
     /// The drives that need a new [scan set](crate::scan_sets). Level 7.
@@ -175,7 +175,7 @@ impl Cluster {
 }
 
 impl std::fmt::Debug for Cluster {
-    // The key is a secret: it must not reach a log by way of a debug print.
+    // The keys are secrets, and must not reach a log through a debug print.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Cluster")
             .field("id", &self.id)
@@ -230,7 +230,7 @@ pub struct Node {
     pub nvme_address: String,
     /// Whether the node's current incarnation is live.
     pub state: NodeState,
-    /// The node's latest incarnation. `None` until its agent has started one.
+    /// The node's latest incarnation. `None` until the node's agent has started for the first time.
     pub incarnation: Option<IncarnationId>,
     /// Identifies the node's data directory, as in [`NewNode`](crate::command::NewNode).
     #[serde(default)]
@@ -238,8 +238,8 @@ pub struct Node {
     /// Whether the node is being drained: its drives are emptied, and it gets volumes only if no other node can serve them.
     #[serde(default)]
     pub draining: bool,
-    /// The end of the node's maintenance, in seconds since 1970. Until then its absence starts no rebuild. The leader clears
-    /// the field afterwards.
+    /// The end of the node's maintenance, in seconds since 1970. Until then the node's absence starts no rebuild. The leader
+    /// clears the field afterwards.
     #[serde(default)]
     pub maintenance_until: Option<u64>,
     /// The endpoints at which other nodes reach this node. Level 4.
@@ -345,7 +345,8 @@ pub struct Pool {
     /// Whether the pool takes zoned drives, and no others. Level 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_zoned: bool,
-    /// Whether an operator has named the classes. The pool then takes new drives of these classes however slow. Level 7.
+    /// Whether an operator has named the classes. The pool then takes new drives of these classes, even slow drives. Level
+    /// 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_named_classes: bool,
     /// The pool that takes the small writes and the page maps of this pool's volumes. Level 7.
@@ -434,8 +435,8 @@ pub struct Volume {
     pub preferred: Option<NodeId>,
     /// The target of a requested move, until the owner has handed the volume over.
     pub move_to: Option<NodeId>,
-    /// The node to which an operator has pinned the volume. Balancing leaves a pinned volume alone, and the leader moves it
-    /// back to this node after a failure.
+    /// The node to which an operator has pinned the volume. Balancing leaves a pinned volume alone, and the leader moves the
+    /// volume back to this node after a failure.
     #[serde(default)]
     pub pinned: Option<NodeId>,
     /// The geometry that the volume gets with its next epoch.

@@ -1,7 +1,7 @@
 //! Salvage: an operator gives up drives that hold more than m shards of a volume (`docs/design/salvage.md`). Level 3.
 //!
-//! A request stays in the map until the volume's owner has answered it. This module decides which drives may be given
-//! up, and whether the takeover may do without fencing them.
+//! A request stays in the map until the volume's owner has reported its outcome. This module decides which drives may be
+//! given up, and whether the takeover may skip the fence on these drives.
 
 #[cfg(test)]
 mod tests;
@@ -17,7 +17,7 @@ use crate::model::Operation;
 use crate::redundancy::{MissingDrives, VolumeHealth};
 use crate::{ClusterMap, ClusterState, Feature, Refusal, Reply, invalid};
 
-/// The field that a [`Refusal::Invalid`] of this module names. Its reason is a whole message.
+/// The field that a [`Refusal::Invalid`] of this module names. The reason of such a refusal is a complete message.
 pub const REFUSAL_FIELD: &str = "salvage";
 
 /// Most ranges in a [`Loss`].
@@ -30,17 +30,17 @@ pub const REASON_BYTES_MAX: usize = 400;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SalvageState {
-    /// Requests so far, which is the number of the latest.
+    /// The count of requests so far, which is also the number of the latest request.
     pub requests: u64,
-    /// The request that the owner has not answered yet.
+    /// The request whose outcome the owner has not reported yet.
     pub pending: Option<SalvageRequest>,
-    /// The last request that was answered, and its outcome.
+    /// The last finished request, and its outcome.
     pub answered: Option<(SalvageRequest, Outcome)>,
-    /// What is lost now, as the owner last counted it. `None` if the volume was never salvaged.
+    /// The volume's current loss, as the owner last counted it. `None` if the volume was never salvaged.
     pub loss: Option<Loss>,
 }
 
-/// An operator's request, with what `apply` has found for it.
+/// An operator's request, with the drives and the fencing state that `apply` has determined.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SalvageRequest {
     /// Counts the volume's requests, from 1.
@@ -49,21 +49,21 @@ pub struct SalvageRequest {
     pub dry_run: bool,
     /// The drives to give up.
     pub drives: BTreeSet<DriveId>,
-    /// The epoch that a takeover was recovering. The request does not hold for the recovery of another one.
+    /// The epoch that a takeover was recovering. The request does not apply to the recovery of another epoch.
     pub recovers: Option<Epoch>,
-    /// The writer of that epoch is known to have stopped, so the takeover need not fence it on `drives`.
+    /// The writer of that epoch is known to have stopped, so the takeover need not fence the writer on `drives`.
     pub writer_stopped: bool,
-    /// The node on which that writer may still run, and hold its lease through `drives`. Only a dry run has one.
+    /// The node on which that writer may still run, and hold its lease through `drives`. Set only in a dry run.
     pub unfenced_node: Option<NodeId>,
 }
 
-/// What became of a request.
+/// The outcome of a salvage request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// The volume has lost this, or would lose it.
+    /// The volume's loss after the salvage. For a dry run, the loss that a salvage would cause.
     Done(Loss),
-    /// It was not carried out, for this reason.
+    /// The request was not carried out, for this reason.
     Failed(String),
 }
 
@@ -73,8 +73,8 @@ pub enum Outcome {
 pub struct Loss {
     /// Size of the blocks that read as errors.
     pub lost_bytes: u64,
-    /// At most [`RANGES_MAX`] ranges that contain all of them, ascending. Where there were more, the closest ones are
-    /// joined.
+    /// At most [`RANGES_MAX`] ranges that contain all lost blocks, in ascending order. If there are more ranges, the closest
+    /// neighbours are merged.
     pub lost_ranges: Vec<ByteRange>,
     /// Writes after the last checkpoint before the salvage may have vanished. Their blocks read as they did before.
     pub recent_writes_may_be_missing: bool,
@@ -85,9 +85,9 @@ pub struct Loss {
 /// A part of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ByteRange {
-    /// Its start, in bytes from the start of the volume.
+    /// The start, in bytes from the start of the volume.
     pub offset: u64,
-    /// Its length in bytes.
+    /// The length in bytes.
     pub length: u64,
 }
 
@@ -98,31 +98,32 @@ pub enum SalvageCommand {
     Preview {
         /// The volume.
         volume: VolumeId,
-        /// One more than [`SalvageState::requests`]. A lower number changes nothing.
+        /// The request's number: one more than [`SalvageState::requests`]. With any other number the command changes
+        /// nothing.
         number: u64,
     },
-    /// An operator gives drives up. It replaces a pending request.
+    /// An operator gives drives up. The new request replaces a pending request.
     Start {
         /// The volume.
         volume: VolumeId,
         /// As in [`Self::Preview`].
         number: u64,
-        /// The drives of the preview. It is refused if others are missing now.
+        /// The drives of the preview. The command is refused if a preview would now name other drives.
         drives: BTreeSet<DriveId>,
-        /// The epoch that was being recovered at the preview. It is refused if that has changed.
+        /// The epoch that was being recovered at the preview. The command is refused if that epoch has changed.
         recovers: Option<Epoch>,
         /// A node that the operator states to be powered off.
         powered_off: Option<NodeId>,
     },
-    /// The owner answers a request.
+    /// The owner reports the outcome of a request.
     Answer {
         /// The volume.
         volume: VolumeId,
         /// The owner's epoch.
         epoch: Epoch,
-        /// The request. Any but the pending one changes nothing.
+        /// The request's number. The command changes nothing unless this request is pending.
         number: u64,
-        /// What became of it.
+        /// The request's outcome.
         outcome: Outcome,
     },
     /// The owner has counted the lost blocks again.
@@ -153,7 +154,7 @@ impl SalvageState {
         self.pending.as_ref().filter(|request| !request.dry_run)
     }
 
-    /// Whether the takeover that recovers `epoch` may count `drive` as fenced although it is not.
+    /// Whether the takeover that recovers `epoch` may skip the fence on `drive`.
     #[must_use]
     pub fn waives_fence(&self, epoch: Epoch, drive: DriveId) -> bool {
         self.ordered().is_some_and(|request| {
@@ -196,7 +197,7 @@ impl ClusterState {
                 if Some(number) != state.requests.checked_add(1) => {}
             SalvageCommand::Preview { number, .. } => {
                 let request = self.assess_salvage(volume, number)?;
-                // A salvage that waits for a drive which has been given up since can only be replaced.
+                // A pending salvage may wait for a drive that has been given up since. Only a new request can then proceed.
                 if state
                     .ordered()
                     .is_some_and(|ordered| request.drives.is_subset(&ordered.drives))
@@ -237,7 +238,7 @@ impl ClusterState {
                 if let Some(request) = state.pending.take_if(|request| request.number == number) {
                     if let (Outcome::Done(loss), false) = (&outcome, request.dry_run) {
                         state.loss = Some(loss.clone());
-                        // Even if the volume itself has lost nothing.
+                        // Snapshots may have lost blocks even if the volume itself has lost nothing.
                         marks_snapshots = true;
                     }
                     state.answered = Some((request, outcome));
@@ -262,7 +263,8 @@ impl ClusterState {
         Ok(self.reply_to_change(changed))
     }
 
-    /// Returns the dry run of a salvage as things are now, unless waiting could still bring data back.
+    /// Returns the dry run of a salvage in the current state. Refuses if waiting could still bring data back, or if the
+    /// volume needs no salvage.
     fn assess_salvage(&self, volume: &Volume, number: u64) -> Result<SalvageRequest, Refusal> {
         let (map, name) = (&self.map, &volume.name);
         let missing = MissingDrives::of(map);
@@ -347,7 +349,7 @@ pub(crate) fn node_that_may_run(map: &ClusterMap, incarnation: IncarnationId) ->
     (node.incarnation == Some(incarnation)).then_some(node.id)
 }
 
-/// Explains [`SalvageRequest::unfenced_node`], which is called `node`.
+/// Returns the message that explains [`SalvageRequest::unfenced_node`] to an operator. `node` is that node's name.
 #[must_use]
 pub fn unfenced_message(node: &str) -> String {
     format!(

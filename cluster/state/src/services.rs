@@ -1,8 +1,8 @@
-//! The data services of a volume: snapshots, its base if it is a clone, its key, compression, limits, reservations,
-//! and the trash. Level 5.
+//! The data services of a volume: snapshots, a clone's base, encryption, compression, limits, reservations, and the trash.
+//! Level 5.
 //!
-//! The state holds the requests, and the volume's owner carries them out and confirms them. This module does not know where
-//! data lies. `docs/design/snapshots.md`.
+//! The state holds the requests, and the volume's owner carries out and confirms each request. This module does not know
+//! where data lies. `docs/design/snapshots.md`.
 
 mod backups;
 mod clones;
@@ -69,11 +69,11 @@ use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply};
 pub struct Services {
     /// The snapshots, from the oldest to the newest.
     pub snapshots: BTreeMap<SnapshotId, Snapshot>,
-    /// The number of the last snapshot that was asked for.
+    /// The number of the last snapshot that was requested.
     pub last_snapshot: u64,
     /// The snapshot schedules, by their interval in seconds.
     pub schedules: BTreeMap<u64, Schedule>,
-    /// The last revert that was asked for.
+    /// The last revert that was requested.
     pub revert: Option<Revert>,
     /// The snapshot that the volume is a clone of, until the clone is flattened.
     pub base: Option<Base>,
@@ -83,7 +83,7 @@ pub struct Services {
     pub previous_cluster_key: Option<String>,
     /// The codec of new writes.
     pub compression: Compression,
-    /// The volume has had a codec, so its page map may be large for the space that its data takes.
+    /// The volume has been compressed at some time, so its page map may be large compared with its stored data.
     pub was_compressed: bool,
     /// The volume's limits and weight.
     pub qos: Qos,
@@ -116,7 +116,7 @@ pub struct Services {
     /// Set if the volume is the store of its pool's shared blocks. Level 7.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub store: Option<Store>,
-    /// The volume's part in de-duplication. Level 7.
+    /// The volume's state in de-duplication. Level 7.
     #[serde(skip_serializing_if = "crate::map::is_default")]
     pub sharing: Sharing,
     /// The volume's filters, from the host's side down. They never change. Level 7.
@@ -138,8 +138,10 @@ impl Services {
         *self == Self::default()
     }
 
-    /// Returns the services as a root records them. A root does not follow the progress of snapshots: after a recovery the
-    /// owner confirms each snapshot that it finds, and aborts the others.
+    /// Returns the services as a root records them.
+    ///
+    /// A root does not follow the progress of snapshots: after a recovery the owner confirms each snapshot that it finds,
+    /// and aborts the other snapshots.
     #[must_use]
     pub fn for_root(&self) -> Self {
         let mut services = self.clone();
@@ -175,7 +177,7 @@ impl Services {
     reason = "fields are documented where their names do not say it all"
 )]
 pub enum ServiceCommand {
-    /// Asks for a snapshot of one volume, or of several at one point.
+    /// Requests a snapshot of one volume, or of several volumes at the same point in time.
     CreateSnapshot(NewSnapshot),
     /// The owner has cut a snapshot of a group, and holds its volume's writes back.
     HoldSnapshot {
@@ -279,7 +281,7 @@ pub enum ServiceCommand {
     },
     /// Brings a volume back from the trash.
     Restore { volume: VolumeId, name: String },
-    /// Deletes a volume in the trash for good, unless it has been restored.
+    /// Permanently deletes a volume in the trash, unless the volume has been restored.
     Purge { volume: VolumeId },
     /// Changes the limits and the weight for which a value is given. Level 7.
     ChangeQos {
@@ -289,7 +291,7 @@ pub enum ServiceCommand {
         burst_ms: Option<u64>,
         weight: Option<u32>,
     },
-    /// Stops a flattening. The clone keeps its base, and what it has copied. Level 7.
+    /// Stops a flattening. The clone keeps its base, and the blocks that were already copied. Level 7.
     CancelFlatten { volume: VolumeId },
     /// Changes the holds on snapshots. Level 7.
     Hold(HoldCommand),
@@ -326,7 +328,7 @@ impl From<ServiceCommand> for Command {
     }
 }
 
-/// On whose behalf a [`ServiceCommand`] acts, which decides who may send it.
+/// On whose behalf a [`ServiceCommand`] acts, which decides who may send the command.
 pub(crate) enum Acts {
     AsOwner(VolumeId, Epoch),
     OnVolumes(Vec<VolumeId>),
@@ -552,13 +554,13 @@ impl ClusterMap {
     }
 }
 
-/// Returns the refusal of a command that is valid, but not in this state.
+/// Returns the refusal of a command that is well-formed, but conflicts with the current state.
 fn conflict(message: String) -> Refusal {
     Refusal::Conflict(message)
 }
 
-/// Checks the invariants of data services. Above all, they exist only from level 5 on, and hosts use no volume that is
-/// unfinished, being reverted or in the trash.
+/// Checks the invariants of data services. Above all, data services exist only from level 5 on, and hosts use no volume that
+/// is unfinished, being reverted or in the trash.
 #[must_use]
 pub fn services_are_consistent(state: &ClusterState) -> Vec<Violation> {
     let mut violations = Vec::new();
@@ -618,8 +620,8 @@ pub fn services_are_consistent(state: &ClusterState) -> Vec<Violation> {
     violations
 }
 
-/// Checks that no volume loses its base, or a store's snapshot that it holds. Only a recovery can restore a volume without
-/// them.
+/// Checks that no volume loses its base, or a store's snapshot that the volume holds. Only a recovery can restore a volume
+/// without these snapshots.
 #[must_use]
 pub fn bases_outlive_their_clones(before: &ClusterState, after: &ClusterState) -> Vec<Violation> {
     let clones = after.map.existing_volumes();

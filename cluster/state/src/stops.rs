@@ -1,6 +1,7 @@
-//! The cluster's one reservation to stop nodes, by which callers that do not know of each other take turns. Level 7.
+//! The stop reservation: a cluster-wide lock that lets only one caller at a time stop nodes. Level 7.
 //!
-//! It ends by the committed [uptime](crate::time), so a clock that jumps cannot let a second caller in.
+//! Callers need not know of each other. The reservation expires by the committed [uptime](crate::time), so a jump of a clock
+//! cannot admit a second caller.
 
 #[cfg(test)]
 mod tests;
@@ -18,17 +19,17 @@ use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid, names};
 /// The right of one caller to stop some nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StopReservation {
-    /// The caller's name. A reservation without one also ends when all its nodes have started again.
+    /// The caller's name. A reservation without a holder also ends when all its nodes have started again.
     pub holder: Option<String>,
-    /// The last request that has taken or renewed it.
+    /// The ID of the last request that has taken or renewed the reservation.
     pub request: u64,
-    /// The nodes, each with its incarnation at the time.
+    /// The reserved nodes, each with its incarnation at the time of that request.
     pub nodes: BTreeMap<NodeId, Option<IncarnationId>>,
-    /// For how long it lasts.
+    /// The duration of the reservation, in seconds.
     pub seconds: u64,
-    /// When it should end, in seconds since 1970. Only for people.
+    /// The expected end, in seconds since 1970. For display only.
     pub until: u64,
-    /// The uptime at which it ends, from the next tick on.
+    /// The uptime at which the reservation ends. `None` until the next tick starts the period.
     pub end: Option<u64>,
 }
 
@@ -41,7 +42,7 @@ impl StopReservation {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "as in `StopReservation`")]
 pub enum StopCommand {
-    /// Takes it, or renews it for the same holder and nodes.
+    /// Takes the reservation, or renews it for the same holder and nodes.
     Reserve {
         holder: Option<String>,
         request: u64,
@@ -49,7 +50,7 @@ pub enum StopCommand {
         seconds: u64,
         until: u64,
     },
-    /// Ends it, unless another request has taken or renewed it since.
+    /// Ends the reservation, unless another request has taken or renewed it since.
     Release { request: u64 },
 }
 
@@ -73,7 +74,7 @@ impl ClusterMap {
         })
     }
 
-    /// Says who has reserved which nodes.
+    /// Returns a message that names the reservation's holder and nodes.
     #[must_use]
     pub fn describe_stop(&self, reservation: &StopReservation) -> String {
         let name = |id| {
@@ -149,7 +150,8 @@ impl ClusterState {
         Ok(self.reply_to_change(true))
     }
 
-    /// Starts and ends the reservation's period, and returns whether that has changed it.
+    /// Starts the reservation's period at `start`, or removes the reservation once `uptime` has reached its end. Returns
+    /// whether anything has changed.
     pub(crate) fn tick_stop(&mut self, uptime: u64, start: u64) -> bool {
         let Some(reservation) = &mut self.map.stop_reservation else {
             return false;
@@ -164,13 +166,13 @@ impl ClusterState {
 }
 
 impl StopReservation {
-    /// Whether it has the holder and the nodes of `earlier`.
+    /// Whether this reservation has the same named holder and the same nodes as `earlier`.
     pub(crate) fn renews(&self, earlier: &Self) -> bool {
         self.holder.is_some() && self.holder == earlier.holder && self.nodes.keys().eq(earlier.nodes.keys())
     }
 }
 
-/// A reservation that is in force never passes to another caller.
+/// Checks that a reservation in force never passes to another caller.
 pub(crate) fn one_caller_holds_a_stop(before: &ClusterState, after: &ClusterState) -> Vec<Violation> {
     let both = before.map.reserved_stop().zip(after.map.reserved_stop());
     let taken = both.filter(|(old, new)| old.request != new.request && !new.renews(old));

@@ -1,5 +1,7 @@
-//! One node's part of the map, in a cluster whose volumes name their presenting nodes: all nodes and drives, and only the
-//! volumes that the node presents or owns, with their bases and stores, and the clones and members of those that it owns.
+//! One node's part of the map, in a cluster whose volumes name their presenting nodes.
+//!
+//! A view has all nodes and drives, but only some volumes: the volumes that the node presents or owns, their bases and
+//! stores, and the clones and store members of the volumes that the node owns.
 
 use std::collections::BTreeSet;
 
@@ -9,32 +11,32 @@ use super::{Entries, MapDelta, MapVersions, entries};
 use crate::ClusterMap;
 use crate::map::Volume;
 
-/// What one node has been sent. A volume stays in its view until it is deleted.
+/// The part of the map that one node has been sent. A volume stays in the view until the volume is deleted.
 #[derive(Debug)]
 pub struct NodeView {
     node: NodeId,
-    /// Of the map that the node has.
+    /// The head of the map that the node has: the map without its large tables.
     head: ClusterMap,
-    /// Up to this version, nothing has changed that concerns the node.
+    /// Up to this version, the node has been sent every change that concerns it.
     checked: MapVersion,
     volumes: BTreeSet<VolumeId>,
-    /// The node's volumes whose clones have been looked for.
+    /// The node's own bases and stores whose clones and members have been added to the view.
     bases: BTreeSet<VolumeId>,
 }
 
-/// What a node needs next.
+/// The update that a node needs next.
 #[derive(Debug)]
 pub enum ViewUpdate {
-    /// Nothing that concerns it has changed.
+    /// Nothing that concerns the node has changed.
     None,
-    /// This leads to the latest version.
+    /// The delta that brings the node to the latest version.
     Delta(Box<MapDelta>),
-    /// The deltas since its version are no longer kept, so it needs a new view.
+    /// The deltas since the node's version are no longer kept, so the node needs a new view.
     Outdated,
 }
 
 impl NodeView {
-    /// Returns the view of `node`, and its part of `map`.
+    /// Returns a new view for `node`, and the node's part of `map`.
     #[must_use]
     pub fn new(node: NodeId, map: &ClusterMap) -> (Self, ClusterMap) {
         let mut view = Self {
@@ -54,7 +56,8 @@ impl NodeView {
         (view, part)
     }
 
-    /// Adds `volume` and its base if it concerns the node, and returns those that are new to it.
+    /// Adds `volume`, its bases and its store to the view, if the volume concerns the node. Returns the volumes that were
+    /// added.
     fn include(&mut self, map: &ClusterMap, volume: &Volume) -> Vec<VolumeId> {
         // An owner serves a snapshot to other nodes only if it knows of a clone.
         let mut sources = volume
@@ -73,14 +76,14 @@ impl NodeView {
         volume.phase.owner().is_some_and(|owner| owner.node == self.node)
     }
 
-    /// Whether the node's map has an older version than the one that was last checked.
+    /// Whether the node's map is older than the version that was last checked for changes.
     #[must_use]
     pub fn lags(&self) -> bool {
         self.head.version < self.checked
     }
 
-    /// Returns what the node lacks of the latest map, and takes it as sent. With `even_empty`, it is sent a new version
-    /// even if nothing else differs.
+    /// Returns what the node lacks of the latest map, and records that update as sent. With `even_empty`, the node gets a
+    /// delta even if only the version has changed.
     pub fn update(&mut self, versions: &MapVersions, even_empty: bool) -> ViewUpdate {
         let map = &**versions.current();
         let deltas: Vec<&MapDelta> = match versions.since(self.checked) {

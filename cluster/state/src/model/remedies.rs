@@ -1,8 +1,8 @@
-//! How the gaps in bases and stores are closed. Level 8.
+//! Closes the protection gaps that come from a clone's base or from a store. Level 8.
 //!
-//! Owners close the gaps in their own bands by healing. A base or a store that will never be as a volume needs it takes a
-//! decision: the clone is flattened, the store gets more parity, or the member leaves the store. One plan serves the
-//! leader, which proposes its commands, and the health, which reports what each gap waits for.
+//! Owners close the gaps in their own bands by healing. A base or a store that will never meet a volume's settings needs a
+//! decision: the clone is flattened, the store gets more parity, or the member leaves the store. The leader and the health
+//! report share one plan: the leader proposes the plan's commands, and the report shows what each gap waits for.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,34 +18,35 @@ use crate::report::Reports;
 use crate::services::{Obstacle, ServiceCommand};
 use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply};
 
-/// Most clones of one pool that the leader flattens at once, so that each is soon safe. Guessed.
+/// Most clones of one pool that the leader flattens at once. The limit lets each flattening finish soon. Guessed.
 const FLATTENINGS_MAX: usize = 4;
 
 /// Why a clone is flattened. Level 8.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Flattening {
-    /// The clone was moved to another pool, so the data that it inherits should be in that pool too.
+    /// The clone was moved to another pool, so its inherited data should be in that pool too.
     #[serde(skip_serializing_if = "is_default")]
     pub follows_move: bool,
     /// The value of `follows_move` before the move that can still be cancelled.
     #[serde(skip_serializing_if = "is_default")]
     pub followed_earlier_move: bool,
-    /// The leader has started the flattening. It runs within the healing budget, and ends if the gap does.
+    /// The leader has started the flattening. The flattening runs within the healing budget, and stops if the gap
+    /// disappears.
     #[serde(skip_serializing_if = "is_default")]
     pub closes_gap: bool,
-    /// The UUID of the snapshot that the volume was a clone of, until it was flattened. A repeated request for the
-    /// clone is recognised by it.
+    /// The UUID of the snapshot that was the volume's base before the flattening. The UUID identifies a repeated request to
+    /// create the clone.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub former_base: Option<[u8; 16]>,
 }
 
-/// A decision of the leader about a gap. `apply` checks that the gap is as the leader saw it. Level 8.
+/// A decision of the leader about a gap. `apply` checks that the decision is still due. Level 8.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GapCommand {
-    /// Flattens a clone whose base will not be as the clone needs it.
+    /// Flattens a clone whose base will not meet the clone's settings.
     Flatten(VolumeId),
-    /// Stops such a flattening, since the base will do after all.
+    /// Stops a flattening that the leader has started, because it is no longer needed or allowed.
     StopFlattening(VolumeId),
     /// Makes a member copy its blocks back from a store that cannot get the member's protection.
     LeaveStore(VolumeId),
@@ -57,7 +58,7 @@ impl From<GapCommand> for Command {
     }
 }
 
-/// What all data of a volume will be like, once the work that has started has ended.
+/// The strength, encryption and pools that all data of a volume will have, once the work in progress has finished.
 #[derive(Clone, Default)]
 struct Outlook {
     strength: Strength,
@@ -65,7 +66,7 @@ struct Outlook {
     pools: BTreeSet<PoolId>,
 }
 
-/// Computes outlooks, and each base's only once.
+/// Computes outlooks. Results are cached, so a base with many clones is computed once.
 struct Forecaster<'a> {
     state: &'a ClusterState,
     promises: Promises<'a>,
@@ -96,7 +97,7 @@ impl<'a> Forecaster<'a> {
         };
         // The entry ends the recursion if recovered metadata has a cycle of bases.
         self.outlooks.insert(volume.id, outlook.clone());
-        // A flattening that is only due does not count, since it may never find room.
+        // A flattening that has not started does not count, since the pool may never have room for the copy.
         if let Some(base) = self.base_of(volume).filter(|_| !volume.is_flattening()) {
             let inherited = self.outlook(base);
             outlook.strength = outlook.strength.least(inherited.strength);
@@ -107,7 +108,7 @@ impl<'a> Forecaster<'a> {
         outlook
     }
 
-    /// Returns what will stay wrong with the data that `clone` inherits, unless the clone is flattened.
+    /// Returns the gap that will remain in the data that `clone` inherits, unless the clone is flattened.
     fn lasting_fault(&mut self, clone: &Volume) -> Option<Cause> {
         let base = self.outlook(self.base_of(clone)?);
         let promised = self.promises.of(clone);
@@ -122,7 +123,7 @@ impl<'a> Forecaster<'a> {
         (!self.state.map.supports(Feature::Protection)).then_some(Closing::NeedsUpgrade)
     }
 
-    /// Returns the store that `member` has joined, if that will stay weaker than the member.
+    /// Returns the store that `member` has joined, if that store will stay weaker than the member.
     fn weaker_store(&mut self, member: &Volume) -> Option<&'a Volume> {
         let store = self.state.map.joined_store(member)?;
         (!self.promises.of(store).covers(self.promises.of(member))).then_some(store)
@@ -159,28 +160,28 @@ impl ClusterMap {
     }
 }
 
-/// The gaps that take a decision, and the commands that are due for them.
+/// The gaps that need a decision, and the commands that are due for these gaps.
 #[derive(Default)]
 pub(super) struct Remedies {
-    /// By the volume and the holder.
+    /// The gaps, keyed by the affected volume and by the base or store that holds the data.
     gaps: BTreeMap<(VolumeId, VolumeId), Gap>,
     commands: Vec<Command>,
 }
 
-/// A copy that is due, if its pool has the room.
+/// A flattening, or a member's departure from its store, that starts if the pool has room for the copied data.
 struct DueCopy<'a> {
     volume: &'a Volume,
     gap: Gap,
     command: GapCommand,
 }
 
-/// What the copies that have started take from one pool.
+/// The space and flattening slots that the copies in progress take from one pool.
 #[derive(Default)]
 struct Claims {
     flattenings: usize,
-    /// With parity.
+    /// The bytes to copy, with parity.
     raw_bytes: u64,
-    /// Without parity, as a quota counts.
+    /// The bytes to copy, without parity, as a quota counts them.
     data_bytes: u64,
 }
 
@@ -191,12 +192,12 @@ impl Claims {
     }
 }
 
-/// What copies may add to a pool. They leave the room for a rebuild free.
+/// The space that copies may use in a pool. The room for a rebuild is excluded.
 #[derive(Clone, Copy)]
 struct Room {
-    /// On the drives, which other pools may use too. With parity.
+    /// The bytes available on the drives, with parity. Other pools may use the same drives.
     raw_bytes: u64,
-    /// Also within the pool's quota. Without parity.
+    /// The bytes available without parity, also limited by the pool's quota.
     data_bytes: u64,
 }
 
@@ -207,7 +208,7 @@ struct Planner<'a> {
     remedies: Remedies,
     claims: BTreeMap<PoolId, Claims>,
     due: Vec<DueCopy<'a>>,
-    /// For each store that is too weak: the geometry that it is getting, if one fits.
+    /// For each store that is too weak: the stronger geometry that the store will get, or `None` if no such geometry fits.
     raises: BTreeMap<VolumeId, Option<Geometry>>,
 }
 
@@ -299,7 +300,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns the most that flattening `clone` stores, or `None` while an owner of one of its bases has not reported.
+    /// Returns an upper bound of the bytes that flattening `clone` stores, or `None` while the owner of any of its bases has
+    /// not reported.
     fn inherited_bytes(&self, clone: &Volume, size_bytes: u64) -> Option<u64> {
         let mut bytes = 0;
         for source in self.state.all_sources(clone) {
@@ -315,7 +317,8 @@ impl<'a> Planner<'a> {
                 report.logical_bytes.max(report.stored_bytes)
             };
             let of_volume = copied_bytes + self.state.unshared_bytes(base);
-            // The base may have grown since its snapshot, whose size is known only as it is stored.
+            // The base may have grown since the snapshot, so the snapshot's size is a second bound. That size is known only
+            // after compression.
             let snapshot = self.state.map.base(&source.snapshot);
             let of_snapshot = snapshot.and_then(|(_, snapshot)| snapshot.stored_bytes);
             let may_expand = base.services.was_compressed || !base.services.compression.is_off();
@@ -355,7 +358,7 @@ impl<'a> Planner<'a> {
             return;
         }
         if !map.supports(Feature::Protection) {
-            // The next pass raises the store if it can.
+            // The next de-duplication pass raises the store's geometry if possible.
             if !store.services.store.as_ref().is_some_and(|store| store.is_due) {
                 gap.closing = Closing::NeedsUpgrade;
             }
@@ -369,7 +372,8 @@ impl<'a> Planner<'a> {
         self.remedies.add(member, gap);
     }
 
-    /// Gives `store` the geometry that the pool's volumes need, if that fits. Returns whether `member` should wait for it.
+    /// Gives `store` the geometry that the pool's volumes need, if that geometry fits. Returns whether the new geometry
+    /// covers `member`, which then stays in the store.
     fn raise_helps(&mut self, member: &Volume, store: &Volume) -> bool {
         let state = self.state;
         let raise = self.raises.entry(store.id).or_insert_with(|| {
@@ -381,7 +385,7 @@ impl<'a> Planner<'a> {
                         .commands
                         .push(Command::SetGeometry { volume, geometry });
                 }
-                // Drives that are down are no reason to copy.
+                // Drives that are down are no reason for a member to leave the store.
                 Ok(()) | Err(Refusal::TooFewDomains { .. }) => {}
                 Err(_) => return None,
             }
@@ -394,10 +398,11 @@ impl<'a> Planner<'a> {
             .covers(promises.of(member))
     }
 
-    /// Starts the copies that fit beside those that have started.
+    /// Starts the due copies that fit into their pools beside the copies in progress.
     fn start_copies(&mut self) {
         let mut rooms = BTreeMap::new();
-        // The clones that are flattened now, or as soon as it is their turn. A base is older than its clones.
+        // The clones that are flattened now, or as soon as a slot is free. A base is older than its clones, and so comes
+        // first.
         let mut coming = BTreeSet::new();
         for DueCopy { volume, gap, command } in std::mem::take(&mut self.due) {
             let pool = volume.next_placement().pool;
@@ -407,7 +412,7 @@ impl<'a> Planner<'a> {
             let is_flattening = matches!(command, GapCommand::Flatten(_));
             let mut sources = self.state.all_sources(volume).into_iter();
             if is_flattening && sources.any(|source| coming.contains(&source.snapshot.volume)) {
-                // The base's copy may close this gap too.
+                // Flattening the base may close this gap too.
                 continue;
             }
             if !self.fits(volume, gap.remaining_bytes, room) {
@@ -425,7 +430,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Whether `volume` can store further `bytes`, beside the copies that have started on the drives of its pool.
+    /// Whether `volume` can store `bytes` more, beside the copies in progress on the drives of its pool.
     fn fits(&self, volume: &Volume, bytes: u64, room: Room) -> bool {
         let next = volume.next_placement();
         let pools = &self.state.map.pools;
@@ -438,7 +443,7 @@ impl<'a> Planner<'a> {
         claimed + bytes <= room.data_bytes && claimed_raw + next.geometry.raw_bytes(bytes) <= room.raw_bytes
     }
 
-    /// Returns `None` while too few of the pool's drives are in service to tell.
+    /// Returns the room for copies in `pool`, or `None` while too few of the pool's drives are in service to compute it.
     fn room_in(&self, pool: PoolId) -> Option<Room> {
         let room_of = |pool: &Pool| {
             let capacity = self.state.pool_capacity(pool, self.reports);
@@ -473,7 +478,7 @@ impl ClusterState {
         Remedies::plan(self, reports).commands
     }
 
-    /// Whether the leader would flatten `clone`, unless an operator declines that.
+    /// Whether `clone` has a gap for which the leader would flatten it, unless an operator declines the flattening.
     pub(crate) fn has_lasting_gap(&self, clone: &Volume) -> bool {
         Forecaster::new(self).lasting_fault(clone).is_some()
     }

@@ -22,23 +22,23 @@ const TOKEN_KEY_BYTES: usize = 32;
 /// Changes the trust list. Times count seconds since 1970, by the leader's clock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SecurityCommand {
-    /// Begins to make the cluster secure. Until that is done it may be repeated with another administrator, who then
-    /// replaces all credentials and tokens.
+    /// Starts to make the cluster secure. Until the cluster is secure, the command may be repeated with another
+    /// administrator, whose credential then replaces all credentials and tokens.
     Enable {
-        /// The first authority. A repetition keeps the one that there is.
+        /// The first authority. A repeated command keeps the existing authority.
         authority: (Authority, AuthorityKey),
         /// The first administrator's name and key.
         administrator: (String, PublicKey),
-        /// The lifetime of that credential.
+        /// The lifetime of the administrator's credential.
         lifetime_seconds: u64,
         /// The key of a new cluster's only node. That cluster is secure at once.
         first_node: Option<(NodeId, PublicKey)>,
     },
-    /// Registers the key of a node that was in the cluster when it was open.
+    /// Registers the key of a node that joined while the cluster was open.
     Enroll {
         /// The node.
         node: NodeId,
-        /// Its key.
+        /// The node's public key.
         key: PublicKey,
     },
     /// Records that a node has done its part of a phase.
@@ -50,54 +50,54 @@ pub enum SecurityCommand {
     },
     /// Adds a node by a token, or replaces the key of a node that is down. Replies [`Reply::Node`].
     Join {
-        /// The key whose possession the node has proved.
+        /// The join token's public key. The node has proved that it has the private key.
         token: PublicKey,
         /// The node.
         node: NewNode,
-        /// Its own key.
+        /// The node's own public key.
         key: PublicKey,
-        /// The time.
+        /// The current time, against which the token's expiry is checked.
         now: u64,
     },
-    /// Records a certificate, unless the key or the authority has changed since it was signed.
+    /// Records a certificate, unless the subject's key or the authority has changed since the certificate was signed.
     Certify {
-        /// Its subject.
+        /// The certificate's subject.
         subject: Subject,
-        /// Its key.
+        /// The public key that was certified.
         key: PublicKey,
         /// The certificate.
         certificate: Certificate,
     },
     /// Registers a credential.
     AddCredential {
-        /// Unique in the cluster.
+        /// The credential's name, unique in the cluster.
         name: String,
-        /// Its key, role and lifetime. The certificate is ignored.
+        /// The credential's key, role and lifetime. The certificate in the grant is ignored.
         grant: Grant,
     },
     /// Revokes a credential.
     RevokeCredential {
-        /// Its name.
+        /// The credential's name.
         name: String,
     },
     /// Registers a join token.
     AddToken {
-        /// Unique in the cluster.
+        /// The token's ID, unique in the cluster.
         id: String,
-        /// Its key.
+        /// The token's public key.
         key: PublicKey,
-        /// When it expires.
+        /// When the token expires.
         expires_at: u64,
     },
     /// Removes join tokens.
     RemoveTokens(BTreeSet<String>),
     /// Revokes the key of a node that has left the map and the Raft group.
     RevokeNode(NodeId),
-    /// Lets a new authority sign from now on.
+    /// Adds a new authority, which signs all certificates from now on.
     Rotate {
-        /// It must have the next number.
+        /// The new authority and its key. Its number must be one above the current authority's.
         authority: (Authority, AuthorityKey),
-        /// The time.
+        /// The current time, which decides whether certificates of the oldest authority are still valid.
         now: u64,
     },
     /// Changes the lifetime of nodes' certificates, in seconds.
@@ -109,7 +109,7 @@ pub enum SecurityCommand {
 impl SecurityCommand {
     pub(crate) fn sender(&self) -> Option<Sender> {
         match self {
-            // Routine, and would push other events out of the history.
+            // Nodes' certificates are renewed routinely, and such events would push other events out of the history.
             Self::Certify {
                 subject: Subject::Node(_),
                 ..
@@ -223,7 +223,7 @@ impl ClusterState {
             return Ok(());
         }
         match first_node {
-            // No agent has served yet, so this is `weft init` or its repetition.
+            // No agent has served yet, so this is `weft init` or a repetition of that command.
             Some((node, key)) if self.map.incarnations.is_empty() && self.map.nodes.keys().eq([&node]) => {
                 trust.nodes = BTreeMap::from([(node, new_holder(key)?)]);
                 trust.phase = Phase::Required;
@@ -260,7 +260,7 @@ impl ClusterState {
         }
     }
 
-    /// Checks everything before it changes the map.
+    /// Adds a node by a join token. Makes all checks before the first change to the map.
     fn join(
         &mut self,
         trust: &mut TrustList,
@@ -340,7 +340,8 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Returns why the authority cannot be rotated now: the oldest one would be dropped, and somebody depends on it.
+    /// Returns why the authority cannot be rotated now: a rotation would drop the oldest authority, on which a credential, a
+    /// program or a node that is down may still depend.
     #[must_use]
     pub fn rotation_obstacle(&self, unix_now: u64) -> Option<String> {
         let trust = &self.security.trust;

@@ -1,7 +1,7 @@
 //! De-duplication: a pool's store, its passes, and the holds of its members. Level 7 (`docs/design/dedup.md`).
 //!
-//! The store is a volume that only this module changes. A snapshot of the store is deleted only when no volume holds it. A
-//! hold ends only when the owner of the holding volume releases it, or when that volume is deleted.
+//! The store is a volume that only this module changes. A snapshot of the store is deleted only when no volume holds that
+//! snapshot. A hold ends only when the owner of the holding volume releases the hold, or when that volume is deleted.
 
 mod commands;
 mod due;
@@ -25,9 +25,9 @@ pub use commands::DedupCommand;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Store {
-    /// The number of the last pass that was asked for.
+    /// The number of the last pass that was requested.
     pub requested: u64,
-    /// When that pass was asked for, in seconds since 1970.
+    /// When that pass was requested, in seconds since 1970.
     pub requested_at: u64,
     /// The number of the last pass that has finished.
     pub finished: u64,
@@ -37,18 +37,20 @@ pub struct Store {
     pub last: Option<PassResult>,
     /// A member was deleted or has got more parity, so the next pass should not wait for its period.
     pub is_due: bool,
-    /// The store's owner last reported full redundancy and no damage. Only then may volumes give up their own copies of
-    /// blocks, because an owner goes on serving from its memory what the drives have lost.
+    /// The store's owner last reported full redundancy and no damage.
+    ///
+    /// Only then may volumes drop their own copies of blocks. A successful read proves nothing, because an owner goes on
+    /// serving from its memory the blocks that the drives have lost.
     pub is_sound: bool,
-    /// What the store's bands survived when the leader last examined them. A member gives up its own copies of blocks only if
-    /// that covers the member's promise. Level 8.
+    /// The failures that the store's bands could survive when the leader last examined them. A member drops its own copies
+    /// of blocks only if this strength covers the member's promise. Level 8.
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub survives: Option<Strength>,
     /// A member has dropped shared blocks since the last pass started, so a pass may free space. Level 8.
     #[serde(skip_serializing_if = "crate::map::is_default")]
     pub may_have_garbage: bool,
-    /// A volume has not joined because the store's bands were still too weak, so a pass is due once they are rewritten.
+    /// A volume has not joined because the store's bands were still too weak, so a pass is due once the bands are rewritten.
     /// Level 8.
     #[serde(skip_serializing_if = "crate::map::is_default")]
     pub has_deferred_volumes: bool,
@@ -82,7 +84,7 @@ pub struct PassResult {
     pub lacked_room: bool,
 }
 
-/// A volume's part in de-duplication.
+/// A volume's state in de-duplication.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Sharing {
@@ -90,7 +92,8 @@ pub struct Sharing {
     pub serial: u64,
     /// The store that the volume has joined.
     pub store: Option<VolumeId>,
-    /// The snapshots of stores that the volume keeps from being deleted. The volume's root names at most one of them.
+    /// The snapshots of stores that the volume keeps from being deleted. The volume's root names at most one of these
+    /// snapshots.
     pub holds: Vec<Base>,
     /// The UUID of the store's last snapshot whose matches the volume has processed.
     pub matched: Option<[u8; 16]>,
@@ -124,7 +127,7 @@ impl Services {
         self.base.iter().chain(&self.sharing.holds)
     }
 
-    /// Returns the other volumes that this volume's owner has to know: those of its bases, and its store.
+    /// Returns the other volumes that this volume's owner has to know: the volumes of its bases, and its store.
     pub(crate) fn sources(&self) -> impl Iterator<Item = VolumeId> {
         self.bases().map(|base| base.volume).chain(self.sharing.store)
     }
@@ -156,7 +159,7 @@ impl ClusterMap {
         self.volumes_for(Operation::Change)
     }
 
-    /// Returns the store of `pool`, if it has one.
+    /// Returns the store of `pool`, if any.
     #[must_use]
     pub fn store_of_pool(&self, pool: PoolId) -> Option<&Volume> {
         self.stores().filter(|store| store.pool == pool).last()
@@ -188,13 +191,14 @@ impl ClusterMap {
             .then_some(store)
     }
 
-    /// Returns the volumes that have joined `store`, and do not have to leave it.
+    /// Returns the volumes that have joined `store`, and do not have to leave.
     pub fn members_of(&self, store: VolumeId) -> impl Iterator<Item = &Volume> {
         self.existing_volumes()
             .filter(move |volume| self.joined_store(volume).is_some_and(|joined| joined.id == store))
     }
 
-    /// Returns the snapshot from which `volume` should read its shared blocks, once there is one.
+    /// Returns the snapshot from which `volume` should read its shared blocks: the newest snapshot of its store, once that
+    /// snapshot is ready.
     #[must_use]
     pub fn wanted_store_snapshot(&self, volume: &Volume) -> Option<Base> {
         self.joined_store(volume)?.newest_snapshot()
@@ -219,7 +223,7 @@ impl ClusterMap {
     }
 }
 
-/// Checks that only its members use a store, and that no encrypted volume is a member.
+/// Checks that only a store's members use the store, and that no encrypted volume is a member.
 pub(crate) fn stores_are_private(state: &ClusterState) -> Vec<Violation> {
     let is_wrong = |volume: &&Volume| {
         let services = &volume.services;

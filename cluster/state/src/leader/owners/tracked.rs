@@ -1,4 +1,5 @@
-//! What the owner policy remembers about one volume: how it came to its owner, and through which nodes hosts use it.
+//! What the owner policy remembers about one volume: how the volume came to its owner, and through which nodes hosts send
+//! commands.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,16 +11,17 @@ use crate::events::MoveCause;
 use crate::map::{ClusterMap, Owner, Phase, Volume};
 use crate::report::VolumeReport;
 
-/// A volume follows hosts that have used it through one other node, and no second one, for this long. Guessed: longer
+/// A volume moves to another node once its hosts have sent all commands through that node for this long. Guessed: longer
 /// than a host takes to reconnect to the owner.
 pub(super) const FOLLOW_AFTER: Duration = Duration::from_secs(30);
-/// Fewer commands, such as those of a partition scan, are not worth a move. Guessed.
+/// The fewest commands for which a volume follows its hosts. Fewer, as in a partition scan, are not worth a move. Guessed.
 const FOLLOW_COMMANDS_MIN: u64 = 100;
-/// Least time between two moves of a volume after its hosts.
+/// Least time between two moves in which a volume follows its hosts.
 pub(super) const FOLLOW_INTERVAL: Duration = Duration::from_secs(300);
-/// A volume stays for this long where an operator has moved it without a pin, as older clients do.
+/// After an operator has moved a volume without a pin, as older clients do, the policy leaves the volume there for this
+/// long.
 pub(super) const OPERATOR_HOLD: Duration = Duration::from_secs(600);
-/// A requested move that has not finished by then no longer counts as in flight, and may be requested again.
+/// A requested move that has not finished after this time no longer counts as in flight, and may be requested again.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
@@ -33,7 +35,7 @@ pub(super) struct Tracked {
     /// The former owner and the time of a move that the policy did not request. If that agent then exits, the move was
     /// part of its shutdown and not an operator's choice.
     moved_by_others: Option<(IncarnationId, Duration)>,
-    /// Where and when it last followed its hosts.
+    /// The target node and the time of the last move in which the volume followed its hosts.
     followed: Option<(NodeId, Duration)>,
     /// The nodes through which commands of this epoch came.
     paths: BTreeMap<NodeId, Path>,
@@ -88,7 +90,7 @@ impl Tracked {
             (self.owner, self.since) = (owner, now);
             self.paths.clear();
         }
-        // A pin, or its removal, is the operator's later word.
+        // Setting or removing a pin is a later decision of the operator, and ends the hold after an operator's move.
         let is_repinned = std::mem::replace(&mut self.pinned, volume.pinned) != volume.pinned;
         self.moved_by_others.take_if(|(former, at)| {
             is_repinned || !map.is_live(*former) || now.saturating_sub(*at) >= OPERATOR_HOLD
@@ -110,9 +112,9 @@ impl Tracked {
                 commands: 0,
                 count,
             };
-            // The first count may be of any age. It marks the path as active, which can only delay a move.
+            // The first total may include commands of any age. It marks the path as active, which can only delay a move.
             let path = self.paths.entry(*node).or_insert(first);
-            // A count falls when its agent restarts.
+            // A total falls when the node's agent restarts.
             let added = count.saturating_sub(std::mem::replace(&mut path.count, count));
             if added == 0 {
                 continue;
@@ -133,7 +135,7 @@ impl Tracked {
         self.requested.is_some()
     }
 
-    /// Returns the owner after the policy's move in flight, if there is one.
+    /// Returns the target of the policy's move in flight, or the current owner's node if there is no such move.
     pub(super) fn destination(&self) -> NodeId {
         self.requested
             .map_or(self.owner.node, |(requested, _)| requested.to)
@@ -149,13 +151,15 @@ impl Tracked {
         self.active_paths(now).next().is_some()
     }
 
-    /// Whether its hosts have shown that they do not switch to the owner's path.
+    /// Whether the volume's hosts have shown that they do not switch to the owner's path: the volume has followed them to
+    /// this node, or they still send commands through another node.
     pub(super) fn is_held_by_hosts(&self, now: Duration) -> bool {
         self.followed.is_some_and(|(node, _)| node == self.owner.node)
             || self.active_paths(now).any(|(node, _)| *node != self.owner.node)
     }
 
-    /// Returns the one node through which all commands have come for long enough.
+    /// Returns the node to which the volume should follow its hosts: all commands have come through that node for long
+    /// enough.
     pub(super) fn node_to_follow(&self, now: Duration) -> Option<NodeId> {
         let mut active = self.active_paths(now);
         let (node, path) = active.next()?;
