@@ -40,7 +40,7 @@ pub struct Placement {
     pub geometry: Geometry,
 }
 
-/// The pools other than its own in which a volume has or gets bands.
+/// The pools in which a volume has or will get bands, other than the volume's own pool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VolumeTiers {
@@ -82,8 +82,10 @@ impl Volume {
         }
     }
 
-    /// Returns the volume's default geometry in `pool`. A volume keeps its geometry in a pool that it is in, moves to or is
-    /// moving from. In any other pool it gets that pool's default.
+    /// Returns the volume's default geometry in `pool`.
+    ///
+    /// The volume keeps its geometry in the pool that it is in, moves to or is moving from. In any other pool, the volume
+    /// gets that pool's default.
     #[must_use]
     pub fn geometry_in(&self, pool: &Pool) -> Geometry {
         let mut known = [Some(self.next_placement()), self.tiers.origin]
@@ -119,7 +121,7 @@ impl ClusterMap {
         self.resolve(placement).ok_or(Refusal::NoSuchPool(placement.pool))
     }
 
-    /// Returns the pool and the geometry of each tier of `volume`, its own pool first.
+    /// Returns the pool and the geometry of each tier of `volume`, the capacity tier first.
     pub fn tiers<'a>(&'a self, volume: &'a Volume) -> impl Iterator<Item = (&'a Pool, Geometry)> + Clone {
         [Tier::Capacity, Tier::Fast]
             .into_iter()
@@ -146,7 +148,7 @@ impl ClusterMap {
         Some((self.pools.get(&placement.pool)?, placement.geometry))
     }
 
-    /// Returns the tier that `band` of `volume` is in, or `None` if it is displaced.
+    /// Returns the tier that `band` of `volume` is in, or `None` if the band is displaced.
     #[must_use]
     pub fn tier_of(&self, volume: &Volume, band: &Band) -> Option<Tier> {
         if !volume.tiers.is_spread() {
