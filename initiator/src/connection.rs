@@ -24,7 +24,7 @@ use crate::qpair::commands::Commands;
 use crate::qpair::rdma::RdmaWire;
 use crate::qpair::{CloseReason, Command, CommandError, Completion, HostQueue, QueueOptions};
 
-/// The completion of a command, or the reason why it has none.
+/// The completion of a command, or the reason why the command got no completion.
 pub(crate) type Outcome = Result<Completion, CommandError>;
 
 /// The future of a command's outcome.
@@ -265,7 +265,7 @@ struct Socket {
 }
 
 impl Socket {
-    /// Writes until the transmit queue is empty or the socket is full. If the connection has ended, it makes one attempt to
+    /// Writes until the transmit queue is empty or the socket is full. After the connection has ended, makes one attempt to
     /// send the remaining bytes (a TermReq).
     fn write(&mut self, cx: &mut Context<'_>, queue: &mut HostQueue<Reply<Outcome>>) {
         let is_open = queue.closed().is_none();
@@ -323,8 +323,10 @@ impl Socket {
     }
 }
 
-/// Ends a connection when one of its commands times out. The timer is not reset for every command: it is armed while
-/// commands are in flight, and checks the deadlines when it fires. An idle connection does not arm it again.
+/// Ends a connection when a command times out.
+///
+/// The timer is not reset for every command: it is armed while commands are in flight, and checks their deadlines when it
+/// fires. The timer of an idle connection is not armed again.
 struct Timer {
     sleep: Pin<Box<Sleep>>,
     is_armed: bool,

@@ -75,7 +75,7 @@ pub struct Controller {
     options: ConnectOptions,
     admin: Rc<Connection>,
     io: Vec<Rc<Connection>>,
-    /// The I/O queue for reservation commands, if they have a queue of their own. It is not in `io`.
+    /// The dedicated I/O queue for reservation commands, if any. Not part of `io`.
     reservations: Option<Rc<Connection>>,
     next_io: Cell<usize>,
     association: Rc<Association>,
@@ -147,7 +147,7 @@ impl Controller {
         self.io.iter().chain(&self.reservations)
     }
 
-    /// Completes when the [`Link`](crate::dial::Link) asks for a new association in place of this one.
+    /// Completes when the [`Link`](crate::dial::Link) asks for a new association to replace the current association.
     pub fn superseded(&self) -> impl Future<Output = ()> + use<> {
         let superseded = self.association.link().map(|link| link.superseded());
         async move {
@@ -232,11 +232,11 @@ impl Controller {
         IdentifyNamespace::read_from_bytes(&data).map_err(|_| AdminError::Malformed { command: COMMAND })
     }
 
-    /// Returns the namespace's UUID, or its NGUID if it has no UUID. Returns `None` if it has neither, or if the controller
+    /// Returns the namespace's UUID, or else its NGUID. Returns `None` if the namespace has neither, or if the controller
     /// does not support the command.
     ///
     /// # Errors
-    /// [`AdminError`]: the identifier is unknown, and a later call may return one.
+    /// [`AdminError`]: the identifier could not be read. A later call may succeed.
     pub async fn namespace_uuid(&self, nsid: u32) -> Result<Option<[u8; 16]>, AdminError> {
         const COMMAND: &str = "Identify Namespace Descriptors";
         match self.identify(COMMAND, Cns::NAMESPACE_DESCRIPTORS, nsid).await {
@@ -270,7 +270,7 @@ impl Controller {
     /// [`AdminError`]
     pub async fn ana_log(&self) -> Result<AnaLog, AdminError> {
         const COMMAND: &str = "Get Log Page (ANA)";
-        // The page's length follows from the counts in it, so read longer prefixes until the page is complete.
+        // The page's length follows from the counts in the page, so read longer prefixes until the page is complete.
         let mut bytes = IDENTIFY_BYTES as u32;
         loop {
             let page = self.log_page(LogPageId::ANA, NSID_ALL, bytes).await?;

@@ -35,12 +35,14 @@ use crate::namespace::Namespace;
 use crate::options::{ConnectError, ConnectOptions};
 use crate::path::{Identity, Notified, Path, PathState};
 
-/// Bounds of the pause before an operation is retried on the path that has just failed it. The pause doubles each time. A
-/// guess: ANA states normally tell when a path is back, and the pause limits the cost of a controller that contradicts them.
+/// Bounds of the pause before an operation is retried on the path on which it has just failed.
+///
+/// The pause doubles each time. Guessed: ANA states normally show when a path is back, and the pause limits the cost of a
+/// controller that contradicts them.
 const AGAIN_MIN: Duration = Duration::from_millis(2);
 const AGAIN_MAX: Duration = Duration::from_millis(100);
 
-/// How long the preferred path loses its preference after it has failed an operation. A guess: longer than a failover.
+/// How long the preferred path loses its preference after an operation has failed there. Guessed: longer than a failover.
 const PREFERENCE_PAUSE: Duration = Duration::from_secs(5);
 
 /// The options of a multipath device.
@@ -96,7 +98,7 @@ pub struct PathStatus {
     pub address: SocketAddr,
     /// Whether the path is connected.
     pub state: PathState,
-    /// The ANA state, or `None` while it has to be read again.
+    /// The ANA state, or `None` after a failed command, until the state has been read again.
     pub ana: Option<AnaState>,
     /// The number of commands that have not completed.
     pub outstanding: usize,
@@ -237,7 +239,7 @@ impl Multipath {
         );
         let paths = Rc::downgrade(&self.0);
         path.set_notified(Rc::new(move |kind| {
-            // Every path reports the same notification, so only that of the best path is passed on.
+            // Every path reports the same notification, so only the best path's copy is passed on.
             let paths = paths.upgrade().filter(|paths| {
                 paths
                     .best()
@@ -260,7 +262,7 @@ impl Multipath {
         self.0.notified.replace(Some(Rc::new(notified)));
     }
 
-    /// Returns a device for one user. Once that device is dropped, its operations are no longer retried.
+    /// Returns a device for one user of the namespace. Once that device is dropped, its operations are no longer retried.
     #[must_use]
     pub fn session(&self) -> weft_block::Device {
         let alive = Rc::new(());
@@ -378,7 +380,7 @@ impl Paths {
         goes_on: impl Fn(&BlockError) -> bool,
     ) -> Result<T, BlockError> {
         let deadline = Instant::now() + self.retry_timeout;
-        // The error to return if the retries stop. It is `Unknown` from the first attempt that may have taken effect.
+        // The error to return if the retries stop. Becomes `Unknown` as soon as an attempt may have taken effect.
         let mut known = BlockError::NotReady;
         let mut pause = AGAIN_MIN;
         let mut refused_by = None;
@@ -486,7 +488,7 @@ impl Drop for Session {
 
 impl BlockDevice for Session {
     fn info(&self) -> DeviceInfo {
-        // Called for every command, so it returns a cached value. Operations and `Multipath::info` refresh the cache.
+        // `info` is called for every command, so return a cached value. Operations and `Multipath::info` refresh the cache.
         self.multipath.0.info.get()
     }
 

@@ -1,12 +1,12 @@
-//! One way to a namespace, kept open for ever.
+//! One path to a namespace, which reconnects for as long as the path exists.
 //!
-//! A task connects, watches, and connects again with back-off when the association ends. What is live is replaced as a
-//! whole; a handle that was taken before answers as its lost connection does. A path never registers, acquires or
-//! writes anything by itself.
+//! A task connects, handles the controller's events, and reconnects with back-off when the association ends. The controller
+//! and the namespace are replaced together. A handle to the former namespace keeps failing as its lost connection does. A
+//! path never registers, acquires a reservation or writes by itself.
 //!
-//! An association that its link has superseded is replaced without a lost command: new operations are held, those in
-//! flight complete, and the held ones start on the next association. Opening that first would not do, since a drive
-//! ends a host's association when the host connects again.
+//! When the link supersedes an association, the path replaces the association without losing a command: new operations are
+//! held, operations in flight complete, and the held operations start on the next association. The next association cannot
+//! be opened first, because a drive ends a host's association when that host connects again.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -27,23 +27,23 @@ use crate::namespace::Namespace;
 use crate::options::{AdminError, ConnectError, ConnectOptions};
 use crate::qpair::CloseReason;
 
-/// First and longest pause between attempts to connect. A reset peer is back within milliseconds; one that is down
-/// costs an attempt a second.
+/// The first and the longest pause between attempts to connect. A peer that was reset is back within milliseconds, and a
+/// peer that is down costs one attempt per second.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// While access states are unsettled they are read again this often, events or not. A guess: an event tells sooner,
-/// where the controller sends any.
+/// The interval at which the ANA log page is polled while the namespace is not accessible. Guessed: a controller that sends
+/// ANA change events reports a change sooner anyway.
 const UNSETTLED_POLL: Duration = Duration::from_millis(100);
 
-/// Where a path stands.
+/// The connection state of a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PathState {
-    /// The first attempt is not finished.
+    /// The first attempt to connect has not finished.
     Connecting,
     /// Commands can be submitted.
     Connected,
-    /// Commands are answered Not Ready at once; attempts go on.
+    /// Commands fail at once with Not Ready, while the path keeps trying to connect.
     Disconnected(DisconnectReason),
 }
 
@@ -53,25 +53,25 @@ pub enum DisconnectReason {
     /// The association ended.
     #[error(transparent)]
     Closed(#[from] CloseReason),
-    /// The last attempt failed.
+    /// The last attempt to connect failed.
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    /// The controller is there, the namespace is not.
+    /// The controller responded, but the namespace is missing, unusable or has been replaced.
     #[error(transparent)]
     Namespace(#[from] AdminError),
 }
 
-/// What is connected now.
+/// The controller and the namespace of the current association.
 #[derive(Clone, Debug)]
 pub(crate) struct Live {
     pub(crate) controller: Rc<Controller>,
     pub(crate) namespace: Rc<Namespace>,
 }
 
-/// An operation that waits for the next association. It is dropped if there is none.
+/// An operation that waits for the next association. The operation is dropped if the attempt to connect fails.
 pub(crate) type Held = Box<dyn FnOnce(&Live)>;
 
-/// What every path to one namespace has to agree on. Set by the first that connects.
+/// The UUID and the block size on which all paths to one namespace must agree. The first path that connects sets them.
 #[derive(Debug, Default)]
 pub(crate) struct Identity(Cell<Option<(Option<[u8; 16]>, u32)>>);
 
@@ -89,37 +89,37 @@ impl Identity {
     }
 }
 
-/// A path. Dropping it ends its task and its association.
+/// The handle of a path. Dropping the handle ends the path's task and its association.
 pub(crate) struct Path {
     shared: Rc<Shared>,
     task: tokio::task::AbortHandle,
 }
 
-/// What a path's handle and its task both look at.
+/// The state that a path's handle shares with the path's task.
 struct Shared {
     options: ConnectOptions,
     nsid: u32,
-    /// `None` where whoever uses the path looks himself which namespace it is.
+    /// `None` if the user of the path checks the namespace's identity itself.
     identity: Option<Rc<Identity>>,
     live: RefCell<Option<Live>>,
     state: watch::Sender<PathState>,
-    /// Of the namespace on this path; optimized where the controller has no such states.
+    /// The namespace's ANA state on this path. Optimized if the controller does not report ANA states.
     ana: Cell<AnaState>,
-    /// Of the controller that was connected last.
+    /// The Command Quiesce Time of the controller that was connected last.
     command_quiesce: Cell<Duration>,
-    /// The access state is in doubt: a command was refused, and the log has not been read since.
+    /// A command has failed on this path, and the ANA state has not been read since.
     in_doubt: Cell<bool>,
-    /// `Some` while the association is being replaced.
+    /// The operations that wait for the next association. `Some` while the association is being replaced.
     held: RefCell<Option<Vec<Held>>>,
-    /// Wakes the task to look at the access state.
+    /// Wakes the task to read the ANA state.
     look: Notify,
     /// Called after any change that may make a path usable or unusable.
     changed: Rc<dyn Fn()>,
-    /// Called for each reservation notification. Without it they are not read.
+    /// Called for each reservation notification. With `None`, the notification log page is not read.
     notified: RefCell<Option<Notified>>,
 }
 
-/// Takes a reservation notification.
+/// A callback for reservation notifications.
 pub(crate) type Notified = Rc<dyn Fn(ReservationNotificationType)>;
 
 impl std::fmt::Debug for Path {
@@ -133,7 +133,7 @@ impl std::fmt::Debug for Path {
 }
 
 impl Path {
-    /// Starts to keep a path. Runs on a `LocalRuntime`.
+    /// Spawns the task that keeps the path connected. Runs on a `LocalRuntime`.
     pub(crate) fn open(
         options: ConnectOptions,
         nsid: u32,
@@ -166,25 +166,25 @@ impl Path {
         self.shared.notified.replace(Some(notified));
     }
 
-    /// What is connected, if anything is.
+    /// Returns the controller and the namespace, or `None` unless the association is open.
     pub(crate) fn live(&self) -> Option<Live> {
         let live = self.shared.live.borrow().clone()?;
         live.controller.closed_reason().is_none().then_some(live)
     }
 
-    /// Whether the association is being replaced. New operations should go to [`Self::hold`] then.
+    /// Whether the association is being replaced. Meanwhile, new operations should go to [`Self::hold`].
     pub(crate) fn is_replacing(&self) -> bool {
         self.shared.held.borrow().is_some()
     }
 
-    /// Starts `operation` when the replacement has succeeded.
+    /// Starts `operation` once the next association is up. Drops `operation` unless a replacement is in progress.
     pub(crate) fn hold(&self, operation: Held) {
         if let Some(held) = &mut *self.shared.held.borrow_mut() {
             held.push(operation);
         }
     }
 
-    /// Where it stands now, which its watchers hear of a moment later.
+    /// Returns the current state. The receivers from `watch` see the end of an association a moment later.
     pub(crate) fn state(&self) -> PathState {
         let live = self.shared.live.borrow();
         let closed = live.as_ref().and_then(|live| live.controller.closed_reason());
@@ -198,17 +198,17 @@ impl Path {
         self.shared.state.subscribe()
     }
 
-    /// Access state on this path; `None` while it is in doubt.
+    /// Returns the ANA state on this path, or `None` while the state is in doubt.
     pub(crate) fn ana(&self) -> Option<AnaState> {
         (!self.shared.in_doubt.get()).then(|| self.shared.ana.get())
     }
 
-    /// How long what was lost on this path may still take effect, by what its controller said last.
+    /// Returns how long a command that was lost on this path may still take effect, as the last controller reported.
     pub(crate) fn command_quiesce(&self) -> Duration {
         self.shared.command_quiesce.get()
     }
 
-    /// A command was refused on this path: nothing is sent there until the access state has been read again.
+    /// Marks the ANA state as in doubt after a failed command, so that the path is not chosen until the state is read again.
     pub(crate) fn doubt(&self) {
         self.shared.in_doubt.set(true);
         self.shared.look.notify_one();
@@ -226,7 +226,8 @@ impl Drop for Path {
 impl Shared {
     async fn connect(&self) -> Result<(Live, Events), DisconnectReason> {
         let controller = Controller::connect(self.options.clone()).await?;
-        // From before the namespace is looked at: a change that nobody heard of would be the last one told.
+        // Subscribe before identifying the namespace. After an event that was missed, the controller would report no further
+        // change.
         let events = controller.events();
         let namespace = controller.namespace(self.nsid).await?;
         if self
@@ -248,7 +249,7 @@ impl Shared {
         (self.changed)();
     }
 
-    /// Reads one reservation notification. The controller raises the event again if it has more.
+    /// Reads one reservation notification. The controller raises the event again if more notifications are queued.
     async fn read_notification(&self, live: &Live) {
         let Some(notified) = self.notified.borrow().clone() else {
             return;
@@ -265,7 +266,7 @@ impl Shared {
         }
     }
 
-    /// Reads the access state. Answers whether it is one that stays by itself.
+    /// Reads and stores the ANA state. Returns whether the namespace is accessible, so that the state needs no polling.
     async fn read_ana(&self, live: &Live) -> bool {
         let state = if live.controller.info().ana {
             match live.controller.ana_log().await {
@@ -291,7 +292,7 @@ impl Shared {
     }
 }
 
-/// Keeps a path until it is aborted.
+/// Connects the path, and reconnects it, until the task is aborted.
 async fn keep(path: Rc<Shared>) {
     let mut backoff = BACKOFF_MIN;
     let mut random = SmallRng::from_os_rng();
@@ -310,14 +311,15 @@ async fn keep(path: Rc<Shared>) {
                     "path lost; reconnecting"
                 );
                 path.set_state(PathState::Disconnected(reason));
-                // Some take every connection and end it, as a proxy before a target that is down.
+                // Reset the back-off only after an association that lasted. Some peers accept every connection and then
+                // close it, such as a proxy in front of a target that is down.
                 if begun.elapsed() > BACKOFF_MAX {
                     backoff = BACKOFF_MIN;
                 }
             }
             Err(reason) => {
                 path.held.take();
-                // Told once: an address that is down would fill the log.
+                // Log a repeated reason only once, or an address that is down would fill the log.
                 let told = *path.state.borrow() == PathState::Disconnected(reason.clone());
                 if !told {
                     tracing::warn!(
@@ -328,14 +330,14 @@ async fn keep(path: Rc<Shared>) {
                 }
             }
         }
-        // Jitter, so that many paths to a node that returns do not come at once.
+        // Add jitter, so that the many paths to a restarted node do not all connect at once.
         let pause = backoff.mul_f64(random.random_range(0.75..1.25));
         tokio::time::sleep(pause).await;
         backoff = (backoff * 2).min(BACKOFF_MAX);
     }
 }
 
-/// Watches a connected path until it ends. Returns `None` if it was ended in order to be replaced.
+/// Handles the events of an association until it ends. Returns `None` if the association was ended to be replaced.
 async fn serve(path: &Shared, live: Live, mut events: Events) -> Option<DisconnectReason> {
     let mut superseded = pin!(live.controller.superseded());
     let mut closed = pin!(live.controller.closed());
@@ -367,7 +369,8 @@ async fn serve(path: &Shared, live: Live, mut events: Events) -> Option<Disconne
                 (path.changed)();
             }
             Some(AsyncEvent::NAMESPACE_CHANGED) => {
-                // Which ones does not matter: this one is looked at. Reading the list clears the event.
+                // Reading the list clears the event. The list's contents do not matter, because this namespace is refreshed
+                // in any case.
                 let _ = live.controller.changed_namespaces().await;
                 match live.namespace.refresh().await {
                     Ok(_) => (path.changed)(),
