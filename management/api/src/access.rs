@@ -1,7 +1,7 @@
-//! Who calls: from a request's headers to a client with that caller's credential.
+//! Authentication: turns a request's headers into a client that has the caller's credential.
 //!
-//! A token is the private key of a credential. The agent finds its certificate in the trust list on each request, so a
-//! revocation holds at once.
+//! A token is the private key of a credential. The agent looks up the credential's certificate in the trust list on each
+//! request, so a revocation takes effect at once.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,40 +22,41 @@ use crate::sessions::{SessionInfo, Sessions};
 /// Time between two attempts to renew one credential.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The other end of a request's connection.
+/// The peer address of a request's connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Remote(pub SocketAddr);
 
-/// Who makes a request.
+/// The authenticated caller of a request.
 #[derive(Clone, Debug)]
 pub struct Caller {
     /// Calls the cluster with the caller's rights.
     pub client: Client,
-    /// The name and role of its credential; `None` in an open cluster.
+    /// The name and role of the caller's credential; `None` in an open cluster.
     pub credential: Option<(String, Role)>,
-    /// The key of that credential.
+    /// The private key of the caller's credential.
     pub(crate) key: Option<Key>,
 }
 
 impl Caller {
-    /// Returns the name of its credential; `None` in an open cluster.
+    /// Returns the name of the caller's credential; `None` in an open cluster.
     #[must_use]
     pub fn name(&self) -> Option<&str> {
         self.credential.as_ref().map(|(name, _)| name.as_str())
     }
 
-    /// Whether it may see and end what the holder of the credential `owner` has begun.
+    /// Whether the caller may see and end a job or session that was started with the credential named `owner`.
     pub(crate) fn may_manage(&self, owner: Option<&str>) -> bool {
         self.credential
             .as_ref()
             .is_none_or(|(name, role)| *role == Role::Administrator || Some(name.as_str()) == owner)
     }
 
-    /// Checks the right to what the agent does with rights of its own, which the cluster therefore does not check.
+    /// Fails unless the caller is an administrator or the cluster is open. Guards the actions that the agent performs with
+    /// its own rights, for which the cluster does not check the caller.
     pub(crate) async fn require_administrator(&self, what: &str) -> Result<()> {
         match &self.credential {
             Some((_, Role::Administrator)) => Ok(()),
-            // The cluster decides whether it is open: an agent that is starting does not know yet.
+            // Ask the cluster whether it is open, because an agent that is starting does not know yet.
             None => Ok(self.client.map().await.map(drop)?),
             Some((name, role)) => Err(Failure::new(
                 StatusCode::FORBIDDEN,
@@ -65,26 +66,26 @@ impl Caller {
     }
 }
 
-/// A client that is kept for its connections.
+/// A cached client of one credential, kept so that requests reuse its connections.
 struct Known {
     credential: Credential,
     client: Client,
     renewed_at: Option<Instant>,
 }
 
-/// Decides who makes a request, and keeps the sessions.
+/// Authenticates requests, and keeps the sessions.
 pub struct Authenticator {
-    /// The agent's, for its trust list only.
+    /// The agent's identity. Used only for the trust list and the security phase.
     identity: Identity,
-    /// Has no credential.
+    /// A client without a credential.
     anonymous: Client,
-    /// By the name of the credential.
+    /// The cached clients, by credential name.
     clients: Mutex<BTreeMap<String, Known>>,
     pub(crate) sessions: Sessions,
 }
 
 impl Authenticator {
-    /// `identity` is the agent's, and `client` calls it without a credential.
+    /// Returns an authenticator for the agent that has `identity`. `client` must call that agent without a credential.
     #[must_use]
     pub fn new(identity: Identity, client: Client) -> Self {
         Self {
@@ -98,7 +99,7 @@ impl Authenticator {
     /// Returns the caller of a request with a bearer token, Basic authentication or `X-Auth-Token`.
     ///
     /// # Errors
-    /// It has no valid credential in a secure cluster, or comes from a page of another site.
+    /// The cluster is secure and the request has no valid credential, or a page of another site has sent a modifying request.
     pub fn authenticate(&self, request: &Request) -> Result<Caller> {
         let (headers, from) = (request.headers(), request.extensions().get::<Remote>().copied());
         if !request.method().is_safe() {
@@ -117,8 +118,8 @@ impl Authenticator {
         }
     }
 
-    /// Opens a session for the holder of the token `secret`. `user` must be the name of its credential, if it is given.
-    /// Returns the session and its token.
+    /// Opens a session for the holder of the token `secret`, and returns the session and the session's token. If `user` is
+    /// given, it must be the name of the credential.
     ///
     /// # Errors
     /// As [`Self::authenticate`].
@@ -132,7 +133,7 @@ impl Authenticator {
         Ok(self.sessions.open(caller.name(), caller.key.clone()))
     }
 
-    /// Lists the sessions that `caller` may see: its own, or for an administrator all.
+    /// Lists the caller's own sessions, or all sessions if `caller` is an administrator.
     #[must_use]
     pub fn sessions(&self, caller: &Caller) -> Vec<SessionInfo> {
         let mut sessions = self.sessions.list();
@@ -140,7 +141,7 @@ impl Authenticator {
         sessions
     }
 
-    /// Ends one of [`Self::sessions`]. Returns whether there was one with this ID.
+    /// Ends the session `id`. Returns `false` unless that session is among the caller's [`Self::sessions`].
     pub fn sign_out(&self, caller: &Caller, id: &str) -> bool {
         self.sessions(caller).iter().any(|session| session.id == id) && self.sessions.close(id)
     }
@@ -155,7 +156,7 @@ impl Authenticator {
         let address = from.map_or("unknown".to_owned(), |Remote(address)| address.ip().to_string());
         let admitted = match key {
             Some(key) if phase > Phase::Open => key.and_then(|key| self.holder_of(&key, user)),
-            // Not counted: every console asks once without a credential.
+            // Not recorded as a denial, because every console sends one request without a credential.
             None if phase == Phase::Required => return Err(unauthorized(&Denial::NoCertificate)),
             _ => Ok(Caller {
                 client: self.anonymous.clone().with_actor(&format!("api@{address}")),
@@ -173,7 +174,7 @@ impl Authenticator {
         let unknown =
             || Denial::WrongSecret("the credential is not of this cluster, or has been revoked".to_owned());
         let (trust, public) = (self.identity.trust_list().ok_or_else(unknown)?, key.public());
-        // Only credentials are searched: the key of a node is no token.
+        // Search only the credentials: a node's key is not accepted as a token.
         let found = trust
             .credentials
             .iter()
@@ -218,7 +219,7 @@ impl Authenticator {
 }
 
 impl Known {
-    /// The new certificate reaches the trust list, where a later request finds it.
+    /// Renews the credential in the background if that is due. Later requests find the new certificate in the trust list.
     fn renew_if_due(&mut self) {
         if self.client.is_renewal_due(&self.credential)
             && self.renewed_at.is_none_or(|at| at.elapsed() >= RENEWAL_INTERVAL)
@@ -243,7 +244,8 @@ fn unauthorized(denial: &Denial) -> Failure {
     }
 }
 
-/// A page of another site could otherwise make a browser change an open cluster, or use a password that it remembers.
+/// Refuses cross-site requests. A page of another site could otherwise make a browser change an open cluster, or use a
+/// password that the browser remembers.
 fn refuse_other_sites(headers: &HeaderMap) -> Result<()> {
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let is_own = match (text("sec-fetch-site"), text("origin")) {

@@ -1,7 +1,7 @@
-//! Long operations.
+//! Long-running operations, which the API reports as tasks.
 //!
-//! Most run in the cluster. Their task is a view of its state, so any agent can report it, also after a restart. The
-//! others are *jobs*: this agent runs them, and only it knows them.
+//! Most operations run in the cluster. Their task is a view of the cluster's state, so any agent can report the task, even
+//! after a restart. The other operations are *jobs*: this agent runs them, and no other agent knows them.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -17,10 +17,10 @@ use crate::failure::Result;
 use crate::operation::{Call, Warned};
 use crate::{Caller, Failure};
 
-/// Jobs that run at once.
+/// The most jobs that run at once.
 const RUNNING_MAX: usize = 8;
 
-/// Jobs that are remembered. The oldest that has ended is forgotten first.
+/// The most jobs that are remembered. The oldest finished job is forgotten first.
 const JOBS_MAX: usize = 256;
 
 /// Whether a task has ended.
@@ -101,7 +101,7 @@ impl Work {
         format!("{}:{subject}", self.kind())
     }
 
-    /// Returns what is drained, if this is a drain.
+    /// Returns the node or drive that is drained, or `None` if this work is not a drain.
     pub(crate) fn drained(self, subject: &str) -> Option<Target<'_>> {
         match self {
             Self::DrainNode => Some(Target::Node(subject)),
@@ -110,7 +110,7 @@ impl Work {
         }
     }
 
-    /// Reads how far the work is.
+    /// Returns the task of this work on `subject`, with its current progress.
     pub(crate) async fn task(self, client: &Client, subject: &str) -> Result<Task> {
         let mut task = Task::new(self.id(subject), self.kind(), subject);
         let is_done;
@@ -158,7 +158,7 @@ impl Work {
         Ok(task)
     }
 
-    /// Returns the task of work that a change with these `warnings` has started.
+    /// Returns the task of the work that a change has just started, together with the change's `warnings`.
     pub(crate) async fn started(
         self,
         call: &Call,
@@ -169,7 +169,7 @@ impl Work {
         Ok(Warned { reply, warnings })
     }
 
-    /// Lists the work that the cluster's state shows, without its progress.
+    /// Lists the work in progress according to the cluster's state, each with its subject.
     pub(crate) async fn current(client: &Client) -> Result<Vec<(Self, String)>> {
         let map = client.map().await?;
         let nodes = map.nodes.values().filter(|node| node.draining);
@@ -238,7 +238,7 @@ impl Task {
     }
 }
 
-/// Where a job reports its progress.
+/// The handle through which a job updates its task.
 #[derive(Clone)]
 pub(crate) struct Progress(Arc<Mutex<Task>>);
 
@@ -275,9 +275,9 @@ impl Observer for Progress {
 }
 
 struct Job {
-    /// The name of the credential that has started it.
+    /// The name of the credential that started the job.
     owner: Option<String>,
-    /// Equal for a repeated request.
+    /// The job's kind, subject and arguments as text, to recognise a repeated request.
     request: String,
     progress: Progress,
     abort: AbortHandle,
@@ -292,7 +292,8 @@ impl Jobs {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts a job, unless the same `request` of this caller is running. Then it returns that one's task.
+    /// Starts a job, and returns its task. If a job for the same `request` and caller is running, returns that job's task
+    /// instead.
     pub(crate) fn start<T: Serialize>(
         &self,
         call: &Call,
@@ -349,7 +350,7 @@ impl Jobs {
         own.map(|job| job.progress.task().clone()).collect()
     }
 
-    /// Stops a job and forgets it. Returns whether `caller` may see one with this ID.
+    /// Aborts the job `id` and forgets it. Returns `false` if there is no such job that `caller` may see.
     pub(crate) fn remove(&self, caller: &Caller, id: &str) -> bool {
         let is_named =
             |job: &mut Job| caller.may_manage(job.owner.as_deref()) && job.progress.task().id == id;
