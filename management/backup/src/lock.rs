@@ -1,8 +1,10 @@
 //! Keeps a prune from deleting objects that a running backup relies on.
 //!
-//! Each side stores its lock and then lists all locks, so at least one of two sees the other. A lock is renewed while its
-//! work runs. One that is not renewed expires by the store's clock. On the machine of a killed holder it ends at once:
-//! the holder keeps the lock's name in the kernel's namespace of abstract sockets, which no process outlives.
+//! Each command stores its lock and then lists all locks, so of two concurrent commands at least one sees the other's lock.
+//! A lock is renewed while the command runs, and otherwise expires by the store's clock.
+//!
+//! A command on the same machine as a killed holder need not wait for that expiry. The holder binds an abstract socket that
+//! is named after the lock, and the kernel frees the name when the process ends.
 #![expect(
     clippy::disallowed_methods,
     reason = "other machines judge a lock by the time of day"
@@ -22,20 +24,21 @@ use crate::{Error, Repository, Result};
 const LOCKS: &str = "locks";
 const RENEWAL: Duration = Duration::from_secs(30);
 
-/// Age at which others ignore a lock. Its holder stops at half of that, which leaves time for its last requests.
+/// The age at which other commands ignore a lock. The holder stops at half that age, which leaves time for its last requests.
 const EXPIRY: Duration = Duration::from_secs(600);
 
 /// Time for S3 to finish the last request of a prune that was killed. Guessed.
 const LAST_REQUEST: Duration = Duration::from_secs(30);
 
-/// Who holds a lock. Backups run beside each other, and a prune alone.
+/// The kind of command that holds a lock. Backups may run concurrently, but a prune runs alone. A restore counts as a backup.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Holder {
     Backup,
     Prune,
 }
 
-/// The time of a renewal. Only the time of day counts while the machine is suspended, and only it can jump back.
+/// The time of a renewal by two clocks. The monotonic clock stops while the machine is suspended, and the time of day can
+/// jump back, so the greater of the two ages counts.
 #[derive(Clone, Copy)]
 struct Renewed(SystemTime, Instant);
 
@@ -49,7 +52,7 @@ impl Renewed {
     }
 }
 
-/// A lock that is held. It is released when its last clone is dropped.
+/// A held lock, which is released when the last clone is dropped.
 #[derive(Clone)]
 pub(crate) struct Lock {
     store: Store,
@@ -57,7 +60,7 @@ pub(crate) struct Lock {
 }
 
 impl Lock {
-    /// Checks that no other command can have taken it for expired.
+    /// Fails if the last renewal is so old that another command may soon consider the lock expired.
     pub(crate) fn check(&self) -> Result<()> {
         if self.renewed.borrow().is_recent() {
             return Ok(());
@@ -67,7 +70,7 @@ impl Lock {
         ))
     }
 
-    /// Deletes files. The lock outlasts each request, even if this future is dropped.
+    /// Deletes files. The lock stays held until each request has ended, even if this future is dropped.
     pub(crate) async fn delete(&self, paths: &[Path]) -> Result<()> {
         for batch in paths.chunks(DELETE_BATCH).map(<[Path]>::to_vec) {
             self.check()?;
@@ -85,7 +88,7 @@ impl Lock {
     }
 }
 
-/// Returns what the names of this machine's locks begin with. It names the boot and the network namespace.
+/// Returns the prefix of the names of this machine's locks: a hash of the boot ID and the network namespace.
 fn machine() -> Option<String> {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     let namespace = std::fs::read_link("/proc/thread-self/ns/net").ok()?;
@@ -93,7 +96,8 @@ fn machine() -> Option<String> {
     Some(format!("{}-", &hash.to_hex()[..16]))
 }
 
-/// Takes the abstract socket of a lock, unless a process has it. The socket receives nothing.
+/// Binds the abstract socket of the lock `name`. Returns `None` if that fails, as it does while the lock's holder is alive.
+/// The socket receives nothing.
 fn claim(name: &str) -> Option<UnixDatagram> {
     let socket =
         UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(format!("weft-lock-{name}")).ok()?).ok()?;
@@ -101,7 +105,8 @@ fn claim(name: &str) -> Option<UnixDatagram> {
     Some(socket)
 }
 
-/// Writes a lock, renews it until it has no holder, and deletes it. It is empty, so that it fits on a full disk.
+/// Writes the lock file, renews it until the last `Lock` is dropped, and then deletes it. The file is empty, so that it fits
+/// on a full disk.
 async fn keep(
     store: Store,
     path: Path,
@@ -115,7 +120,7 @@ async fn keep(
             renewed.send_replace(now);
         }
     }
-    // One that stays expires.
+    // If the deletion fails, the lock expires.
     let _ = tokio::time::timeout(RENEWAL / 3, store.delete(vec![path])).await;
 }
 
@@ -193,7 +198,7 @@ impl Repository {
                 if is_prune && matches!(self.store, Store::S3(_)) && age < EXPIRY {
                     tokio::time::sleep(LAST_REQUEST).await;
                 }
-                // The credentials may not allow deleting.
+                // Ignore a failure: the store's credentials may not allow deleting.
                 let _ = self
                     .store
                     .delete(Vec::from_iter(listed(&LOCKS.into(), &other.name)))
