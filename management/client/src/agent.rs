@@ -30,8 +30,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for reading an agent's live state.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Timeout for reading the state where a slow agent must not be mistaken for an absent agent. It exceeds the longest node
-/// timeout.
+/// Timeout for reading the state when a slow agent must not be mistaken for an absent agent. Exceeds the longest node timeout.
 const PATIENT_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The live state of an agent.
@@ -60,7 +59,7 @@ pub struct OwnedVolume {
     pub live_bytes: Option<u64>,
     /// Bytes that the volume occupies on drives, including parity and garbage.
     pub allocated_bytes: Option<u64>,
-    /// Whether the owner holds a lease. It loses the lease when too many drives are unreachable.
+    /// Whether the owner holds a lease. The lease is lost when too many drives are unreachable.
     pub leased: Option<bool>,
     /// Number of drives that the engine excludes as suspect.
     pub suspect_drives: Option<u64>,
@@ -107,12 +106,12 @@ impl AgentState {
         self.0["stopping"] == true
     }
 
-    /// The version of the agent's last map, unless its release does not say.
+    /// The version of the agent's latest map; `None` if the agent's release does not report the version.
     pub(crate) fn map_version(&self) -> Option<u64> {
         self.0["map_version"].as_u64()
     }
 
-    /// Whether the cluster is shut down by the agent's last map.
+    /// Whether the agent's latest map says that the cluster is shut down.
     pub(crate) fn is_shut_down(&self) -> bool {
         self.0["shut_down"] == true
     }
@@ -123,7 +122,7 @@ impl AgentState {
         self.0["security_obstacle"].as_str()
     }
 
-    /// The agent's connection to `drive`, if it knows that drive.
+    /// The agent's connection to `drive`; `None` if the agent does not know the drive.
     #[must_use]
     pub fn drive(&self, drive: DriveId) -> Option<DriveConnection> {
         let drive = self.0["drives"].get(drive.to_string())?;
@@ -134,7 +133,7 @@ impl AgentState {
         })
     }
 
-    /// The state of `volume`, if this agent runs its engine.
+    /// The state of `volume`; `None` unless this agent runs the volume's engine.
     #[must_use]
     pub fn volume(&self, volume: VolumeId) -> Option<OwnedVolume> {
         let volume = self.0["volumes"].get(volume.to_string())?;

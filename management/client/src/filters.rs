@@ -1,4 +1,4 @@
-//! The filters that nodes have, and those of volumes (`docs/operating/filters.md`).
+//! The filters that nodes provide and that volumes use (`docs/operating/filters.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use weft_state::{ClusterMap, Feature};
 use crate::volume::volume_named;
 use crate::{Client, Error, ErrorKind, Result, VolumeSpec, agent, format_names, view};
 
-/// Nodes that are asked whether a filter accepts its parameters.
+/// The most nodes that are asked whether a filter accepts its parameters.
 const NODES_ASKED_MAX: usize = 16;
 
 const OWNER_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -94,10 +94,10 @@ impl Client {
         Ok(all.into_iter().map(describe).collect())
     }
 
-    /// Returns a volume's filters, from the host's side down, with what they report.
+    /// Returns a volume's filters with their status reports. The filter nearest to the host comes first.
     ///
     /// # Errors
-    /// `Unreachable` if it has filters and is not served. `Refused` if its owner cannot run them.
+    /// `Unreachable` if the volume has filters and is not served. `Refused` if the volume's owner cannot run the filters.
     pub async fn volume_filters(&self, name: &str) -> Result<Vec<VolumeFilter>> {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
@@ -146,7 +146,7 @@ impl Client {
         }
     }
 
-    /// Does [`VolumeSpec::resolve`], and has the nodes check its filters.
+    /// Calls [`VolumeSpec::resolve`], and asks the nodes that have the volume's filters to check the filters' parameters.
     pub(crate) async fn new_volume(&self, map: &ClusterMap, spec: &VolumeSpec) -> Result<NewVolume> {
         let new = spec.resolve(map)?;
         for filter in &new.filters {
@@ -187,7 +187,7 @@ impl Client {
     }
 }
 
-/// Gives each filter without a version the one that most nodes have, and of those the newest.
+/// Gives each filter without a version the version that most nodes have. The newest version wins a tie.
 pub(crate) fn resolve(map: &ClusterMap, filters: &[FilterSpec]) -> Result<Vec<FilterSpec>> {
     filter::check(filters).map_err(Error::invalid)?;
     let known = || {

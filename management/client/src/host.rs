@@ -76,7 +76,8 @@ pub struct HostAttachment {
 }
 
 impl HostAttachment {
-    /// Describes the way of `host` to the subsystem of `volume` or one of its snapshots, which is called `name`.
+    /// Describes how `host` connects to the subsystem `subnqn`, which belongs to `volume` or to one of the volume's
+    /// snapshots. `name` is the name of that volume or snapshot.
     pub(crate) fn new(map: &ClusterMap, volume: &Volume, name: String, subnqn: Nqn, host: Nqn) -> Self {
         let status = map.secrets.get(&Holder::Host(host.clone()));
         let secrets = status
@@ -107,7 +108,7 @@ impl HostAttachment {
         }
     }
 
-    /// Returns it with the paths of `transport` in `connect` and `addresses`.
+    /// Returns the attachment with the paths of `transport` in `connect` and `addresses`.
     #[must_use]
     pub fn over(mut self, transport: TransportType) -> Self {
         if transport == TransportType::Rdma {
@@ -148,8 +149,8 @@ fn connect_options(secrets: &Kinds, host: &Nqn, subnqn: &Nqn) -> String {
     let options = secrets.iter().map(|kind| match kind {
         Kind::Host => format!(" --dhchap-secret {}", reference(*kind)),
         Kind::Controller => format!(" --dhchap-ctrl-secret {}", reference(*kind)),
-        // Without the serial, Linux takes any key whose identity begins with the two names at each reconnect. That may be
-        // a former key, or the key of a volume with a longer name.
+        // Without the serial, Linux takes at each reconnect any key whose identity begins with the host's and the
+        // subsystem's NQN. That may be a former key, or the key of a volume with a longer name.
         Kind::TlsPsk => format!(" --tls_key {} --tls", key_serial(host, subnqn)),
     });
     options.collect()
@@ -165,15 +166,17 @@ fn check_key_line(host: &Nqn, subnqn: &Nqn) -> String {
     )
 }
 
-/// Returns a shell word for the serial of that key in the kernel, which is empty if the key is not there. A line of
-/// `/proc/keys` ends with the identity and the key's length, which is 0 once it is revoked.
+/// Returns a shell word that expands to the kernel's serial of the subsystem's TLS key, or to an empty string if the key is
+/// missing.
+///
+/// A line of `/proc/keys` ends with the identity and the key's length, which is 0 for a revoked key.
 fn key_serial(host: &Nqn, subnqn: &Nqn) -> String {
     let check = check_key_line(host, subnqn);
     format!(r#""$(grep -F " $({check}): " /proc/keys | awk '$NF {{print "0x" $1; exit}}')""#)
 }
 
-/// Returns the command that puts the key into the kernel's keyring, unless it is there. nvme-cli would revoke the one that
-/// is there, and the paths that use it could not reconnect.
+/// Returns the command that inserts the TLS key into the kernel's keyring, unless the key is already there. nvme-cli would
+/// revoke the existing key, and the paths that use that key could not reconnect.
 fn insert_key_line(host: &Nqn, subnqn: &Nqn) -> String {
     let check = check_key_line(host, subnqn);
     format!("test -n {} || {check} --insert", key_serial(host, subnqn))
@@ -203,8 +206,10 @@ impl Client {
         Ok(host_access(&self.map().await?))
     }
 
-    /// Allows a host to connect to a volume. Succeeds if it already may. White space after the NQN is dropped. A
-    /// host that was detached before can change the volume no more when this call succeeds.
+    /// Allows a host to connect to a volume. Succeeds if the host is already allowed.
+    ///
+    /// White space after the NQN is dropped. When this call succeeds, hosts that were detached earlier can no longer change
+    /// the volume.
     ///
     /// # Errors
     /// `Invalid` if the NQN has a control character.
@@ -226,10 +231,10 @@ impl Client {
         ))
     }
 
-    /// Like [`Client::attach_host`], for a host that must be the volume's only one.
+    /// Like [`Client::attach_host`], but `host` must be the only host of the volume.
     ///
     /// # Errors
-    /// `Refused` if another host is attached. Of two hosts that ask at once, both may be refused.
+    /// `Refused` if another host is attached. If two hosts call this at the same time, both may be refused.
     pub async fn attach_sole_host(&self, volume: &str, host: &Nqn) -> Result<HostAttachment> {
         let check = |found: &Volume| match found.allowed_hosts.iter().find(|other| *other != host) {
             Some(other) => Err(Error::refused(format!("volume {volume} is in use by {other}"))
@@ -240,7 +245,7 @@ impl Client {
         let before = volume_named(&map, volume)?;
         check(before)?;
         let attached = self.attach_host(volume, host).await?;
-        // Of two that have passed the first check, the later one sees the other here.
+        // If two hosts have passed the first check, the host that was attached later sees the other host here.
         let result = check(volume_named(&self.map().await?, volume)?);
         if result.is_err() && !before.allowed_hosts.contains(host) {
             self.disallow_host(before, host).await?;
@@ -248,11 +253,11 @@ impl Client {
         result.map(|()| attached)
     }
 
-    /// Revokes a host's access to a volume, which closes its connections. Success means that the host can change the volume
-    /// no more.
+    /// Revokes a host's access to a volume, which closes the host's connections. After success, the host can no longer
+    /// change the volume.
     ///
     /// # Errors
-    /// `Refused` if the volume's owner has not confirmed that within the timeout.
+    /// `Refused` if the volume's owner has not confirmed the revocation within the timeout.
     /// `NotFound` if the host is not attached, so that a mistyped NQN does not look like success.
     pub async fn detach_host(&self, volume: &str, host: &Nqn) -> Result<Detachment> {
         self.detach_host_named(volume, host.as_str()).await
@@ -264,7 +269,7 @@ impl Client {
         let map = self.map().await?;
         let volume = volume_named(&map, volume)?;
         let Some(host) = allowed_host(volume, host) else {
-            // Callers take this error for the end of an earlier detach.
+            // Callers take `NotFound` to mean that an earlier detach has finished, so wait for that detach first.
             self.wait_for_withdrawal(&map, volume).await?;
             let attached = volume.allowed_hosts.iter().map(Nqn::to_string);
             return Err(Error::not_found("attached host", host, attached));
@@ -280,7 +285,7 @@ impl Client {
         })
     }
 
-    /// Has `node` present the volume too, in a cluster whose volumes name their nodes. Returns the volume as it is then.
+    /// Adds `node` to the nodes that present the volume, in a cluster whose volumes list those nodes. Returns the updated volume.
     pub(crate) async fn present(&self, map: &ClusterMap, volume: &Volume, node: NodeId) -> Result<Volume> {
         map.check_no_witness(node)
             .map_err(|refusal| crate::refusal::to_error(&refusal, map))?;
@@ -295,8 +300,9 @@ impl Client {
         volume_named(&self.map().await?, &volume.name).cloned()
     }
 
-    /// Returns a map that tells the secrets of a host which was attached after `earlier` was read. A volume operator sees
-    /// only those of its own hosts.
+    /// Returns a map that shows which secrets a host has, for a host that was attached after `earlier` was read.
+    ///
+    /// A volume operator sees the secrets of only the hosts that are attached to the operator's volumes.
     pub(crate) async fn map_with_host(&self, earlier: ClusterMap) -> Result<ClusterMap> {
         if earlier.security.is_open() {
             return Ok(earlier);
@@ -326,7 +332,7 @@ impl Client {
     }
 }
 
-/// Finds the allowed host that `text` names: as it is stored, as it is displayed, or else without white space around it.
+/// Finds the allowed host that `text` names. Tries the NQN as stored, then as displayed, then without surrounding white space.
 pub(crate) fn allowed_host<'a>(volume: &'a Volume, text: &str) -> Option<&'a Nqn> {
     find_host(&volume.allowed_hosts, text)
 }
@@ -387,7 +393,7 @@ fn addresses<'a>(map: &'a ClusterMap, volume: &Volume) -> impl Iterator<Item = &
         .map(|node| node.nvme_address.as_str())
 }
 
-/// Returns the addresses at which `host` reaches a volume over RDMA, or why there is none.
+/// Returns the addresses at which `host` reaches a volume over RDMA, or an error that says why there are none.
 fn rdma_addresses(map: &ClusterMap, volume: &Volume, host: &Nqn) -> Result<Vec<SocketAddr>> {
     let secrets = map.secrets.get(&Holder::Host(host.clone()));
     if secrets.is_some_and(|status| status.required.kinds.contains(&Kind::TlsPsk)) {
@@ -407,10 +413,10 @@ fn rdma_addresses(map: &ClusterMap, volume: &Volume, host: &Nqn) -> Result<Vec<S
 }
 
 impl Client {
-    /// Checks that `host` would have a path to a volume over `transport`, before it is attached.
+    /// Checks, before `host` is attached, that the host would have a path to a volume over `transport`.
     ///
     /// # Errors
-    /// `Invalid` with the reason, or the volume does not exist.
+    /// `Invalid` with the reason if there would be no path. `NotFound` if the transport is RDMA and the volume does not exist.
     pub async fn check_transport(&self, volume: &str, host: &Nqn, transport: TransportType) -> Result<()> {
         if transport == TransportType::Rdma {
             let map = self.map().await?;

@@ -1,4 +1,4 @@
-//! The trash: deleted volumes that can be brought back.
+//! The trash: deleted volumes that can still be restored.
 
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ impl TrashedVolume {
 }
 
 impl Client {
-    /// Sets for how long a pool keeps the volumes that are deleted from now on. Zero frees their space at once.
+    /// Sets how long a pool keeps the volumes that are deleted from now on. With zero, their space is freed at once.
     pub async fn set_trash_period(&self, pool: &str, period: Duration) -> Result<()> {
         let change = PoolChange {
             trash_period: Some(period),
@@ -70,11 +70,13 @@ impl Client {
             .collect())
     }
 
-    /// Brings a volume back, with its snapshots and without hosts. `name` is its entry or its former name. Returns the name
-    /// that it has now: `new_name`, or the former one.
+    /// Restores a volume from the trash, with its snapshots and without attached hosts.
+    ///
+    /// `name` is the volume's trash entry or its former name. Returns the name of the restored volume: `new_name`, or else
+    /// the former name.
     ///
     /// # Errors
-    /// `Refused` if another volume has that name, or several in the trash had `name`.
+    /// `Refused` if another volume has the resulting name, or if `name` is the former name of several volumes in the trash.
     pub async fn restore_volume(&self, name: &str, new_name: Option<&str>) -> Result<String> {
         let map = self.map().await?;
         let (volume, entry) = trashed_named(&map, name)?;
@@ -94,10 +96,10 @@ impl Client {
         Ok(name)
     }
 
-    /// Deletes a volume in the trash for good, and waits until it is gone.
+    /// Permanently deletes a volume in the trash, and waits until the volume is gone.
     ///
     /// # Errors
-    /// `Refused` if it has clones, or several in the trash had `name`.
+    /// `Refused` if the volume has clones, or if `name` is the former name of several volumes in the trash.
     pub async fn purge_volume(&self, name: &str) -> Result<TrashedVolume> {
         let map = self.map().await?;
         let (volume, entry) = trashed_named(&map, name)?;

@@ -56,7 +56,7 @@ pub struct VolumeSpec {
     pub labels: Labels,
     /// The volume's filters. The first filter is nearest to the host.
     pub filters: Vec<FilterSpec>,
-    /// The further settings.
+    /// The settings that have no field of their own here.
     pub extra: ExtraOptions,
 }
 
@@ -114,7 +114,7 @@ impl VolumeSpec {
         options
     }
 
-    /// Overrides the fields that are set in `options`. Labels and filters are added to the existing ones.
+    /// Overrides the fields that are set in `options`. Labels and filters are added to the existing labels and filters.
     pub fn apply(&mut self, options: &VolumeOptions) {
         let mut combined = self.options();
         combined.overlay(options);
@@ -331,7 +331,7 @@ impl Client {
     pub async fn create_volume(&self, spec: &VolumeSpec) -> Result<SizedVolume> {
         let map = self.map_without_volumes().await?;
         let mut new = self.new_volume(&map, spec).await?;
-        // Fix the erasure code now: the pool's default may change when a server joins, and the result must name the
+        // Choose the erasure code now: the pool's default may change when a server joins, and the result must name the
         // actual code.
         let geometry = *new.geometry.get_or_insert(pool_named(&map, &spec.pool)?.geometry);
         let command = match spec.encrypt {
@@ -369,8 +369,8 @@ impl Client {
         })
     }
 
-    /// Transfers ownership of a volume to the node named `to`, pins it there, and waits until that node serves it. No
-    /// data is copied.
+    /// Moves a volume to the node named `to`, pins the volume there, and waits until that node serves the volume. Only the
+    /// ownership moves; no data is copied.
     ///
     /// # Errors
     /// `Refused` if the node is down, is being drained or lacks a filter, or if the move has not finished at the timeout.
@@ -477,8 +477,10 @@ impl Client {
         })
     }
 
-    /// Deletes a volume with its snapshots, and waits until the volume is gone. The volume goes to the trash instead if
-    /// its pool keeps deleted volumes, if it has clones, or while it is being exported or backed up.
+    /// Deletes a volume with its snapshots, and waits until the volume is gone.
+    ///
+    /// The volume goes to the trash instead if its pool keeps deleted volumes, if the volume has clones, or during an export
+    /// or a backup of the volume.
     ///
     /// # Errors
     /// `Refused` if `force` is not set and the volume is attached or would lose snapshots, or if the deletion has not
@@ -486,7 +488,7 @@ impl Client {
     pub async fn delete_volume(&self, name: &str, force: bool) -> Result<DeletedVolume> {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
-        // A repeated deletion waits for the first.
+        // Skip the check for a volume that is already being deleted, so that a repeated call waits for the first deletion.
         if volume.allows(Operation::Maintain) {
             volume.check_allows(Operation::Change)?;
         }
