@@ -8,8 +8,10 @@ use rustix::io::Errno;
 use crate::superblock::Superblock;
 use crate::{filesystem, format, mounts, tools};
 
-/// The unused space behind a file system from which its device counts as resized. Less can be left by `mkfs`: both `mkfs`
-/// binaries omit a last group that is too small, which for XFS means less than 16 MiB.
+/// A device counts as resized if at least this much unused space follows its file system.
+///
+/// `mkfs` can leave less than that: both `mkfs` binaries omit a last group that is too small, which for XFS means less than
+/// 16 MiB.
 const GROWTH_BYTES_MIN: u64 = 32 << 20;
 
 /// The maximum number of lines of a checker's report that an error quotes.
@@ -50,8 +52,8 @@ pub fn recover(device: &Path, directory: &Path, kind: &str, options: &[String]) 
 
 /// Prepares a file system to be mounted for writing, at `directory` and with `options`.
 ///
-/// ext4 is repaired if it has recorded an error. XFS checks its metadata as the kernel reads it. Either file system is
-/// checked in full if it is about to grow.
+/// ext4 is repaired if it has recorded an error. The kernel checks the metadata of XFS on each read. A file system of either
+/// type is checked in full before it grows.
 ///
 /// # Errors
 /// The file system has damage that an administrator must repair.
@@ -78,8 +80,9 @@ pub fn before_writing(device: &Path, directory: &Path, kind: &str, options: &[St
     }
 }
 
-/// Replays the XFS log by mounting and unmounting, because only the kernel can replay it. A caller that is killed in
-/// between leaves behind a mount that it had asked for.
+/// Replays the XFS log by mounting and unmounting, because only the kernel can replay the log.
+///
+/// If the process is killed in between, the mount that stays behind is at the directory that the caller asked for.
 fn replay_xfs(device: &Path, directory: &Path, options: &[String], is_read_only: bool) -> anyhow::Result<()> {
     filesystem::mount(device, directory, "xfs", options, is_read_only)?;
     mounts::unmount(directory)
