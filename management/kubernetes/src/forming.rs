@@ -15,19 +15,20 @@ use crate::objects::{ConfigMap, Labels, PersistentVolume, Phase, Pod, PodTemplat
 use crate::operator::{Cluster, NewCluster, Release, Report, Settings};
 use crate::survey::{Agent, Survey};
 
-/// The name of the first administrator, and the start of those that replace it if its key was lost.
+/// The name of the first administrator's credential. Also the prefix of the names of its replacements, if its key was lost.
 const ADMINISTRATOR: &str = "kubernetes-admin";
 
-/// In the record: the only node on which the cluster may be begun.
+/// The key, in the release's `cluster` `ConfigMap`, of the only node on which the cluster may be initialised.
 const FOUNDER: &str = "founder";
-/// In the record: the cluster's ID, once its administrator's credential is stored.
+/// The key, in the same `ConfigMap`, of the cluster's ID. Set once the administrator's credential is stored.
 const CLUSTER_ID: &str = "id";
 
-/// The pause after a failed join, each of which leaves a token in the cluster's history.
+/// The pause after a failed join. Each failed join leaves a token in the cluster's history.
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Reads the agents' bootstrap secret. Creates the chart's Secret for it, which is empty unless `is_managed`: nodes of
-/// a cluster that is managed by hand are joined as before.
+/// Reads the agents' bootstrap secret, and creates the chart's Secret if that is missing.
+///
+/// The new Secret is empty unless `is_managed`, so that the nodes of a manually managed cluster still join without a secret.
 pub(crate) async fn bootstrap_secret(
     release: &Release,
     settings: &Settings,
@@ -57,7 +58,7 @@ pub(crate) async fn is_recorded(release: &Release) -> anyhow::Result<bool> {
     Ok(record.is_some_and(|record| record.data.contains_key(CLUSTER_ID)))
 }
 
-/// Fails unless every storage node has said that it is in no cluster.
+/// Fails unless there are storage nodes, and each node has reported that it is in no cluster.
 fn check_all_new(survey: &Survey) -> anyhow::Result<()> {
     ensure!(
         !survey.nodes.is_empty(),
@@ -88,7 +89,7 @@ async fn check_no_volumes(api: &Api, driver: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Takes the next step towards a cluster of one node whose administrator's credential is stored.
+/// Takes the next step of forming a one-node cluster and storing the credential of its administrator.
 pub(crate) async fn form(
     release: &Release,
     new: &NewCluster,
@@ -102,7 +103,7 @@ pub(crate) async fn form(
         None => {
             check_all_new(survey)?;
             check_no_volumes(api, &new.driver).await?;
-            // Of two operators, only one can create it.
+            // If two operators race, only one can create the `ConfigMap`, so both agree on the founder.
             let data = json!({ FOUNDER: survey.nodes.keys().next() });
             api.create::<ConfigMap>(json!({ "metadata": release.metadata(&name), "data": data }))
                 .await?;
@@ -137,7 +138,8 @@ pub(crate) async fn form(
     credentials::create(release, &release.name("admin"), &credential).await
 }
 
-/// Starts a pod that gets a credential through the founder's data directory. The first was lost before it was stored.
+/// Starts a pod that gets an administrator's credential through the founder's data directory. Needed if the first credential
+/// was lost before the operator stored it.
 async fn start_rescue(release: &Release, founder: &str) -> anyhow::Result<()> {
     let name = release.name("rescue");
     let template: PodTemplate = release.api.require(&name).await?;
@@ -156,16 +158,16 @@ async fn start_rescue(release: &Release, founder: &str) -> anyhow::Result<()> {
     bail!("it may have been begun on node {founder}; the pod {name} asks that agent for a credential")
 }
 
-/// Returns a new name for a credential that replaces the first administrator's.
+/// Returns a unique name for a credential that replaces the first administrator's credential.
 #[must_use]
 pub fn rescue_name() -> String {
     credentials::unique_name(ADMINISTRATOR)
 }
 
-/// Stores the administrator's credential of a Helm release, unless it has one.
+/// Stores the administrator's credential of a Helm release, unless such a credential is already stored.
 ///
 /// # Errors
-/// Kubernetes refuses, or does not reply.
+/// The Kubernetes API server refuses the request, or does not reply.
 pub async fn store_administrator(api: Api, release: &str, credential: &Credential) -> anyhow::Result<()> {
     let release = Release {
         api,
@@ -174,7 +176,8 @@ pub async fn store_administrator(api: Api, release: &str, credential: &Credentia
     credentials::create(&release, &release.name("admin"), credential).await
 }
 
-/// Records that the cluster exists, and removes what forming it has left. Returns whether the operator has formed it.
+/// Records that the cluster exists, and removes the rescue pod and any lost administrator's credentials. Returns whether the
+/// operator formed the cluster.
 pub(crate) async fn finish(
     release: &Release,
     cluster: &Cluster,
@@ -191,7 +194,7 @@ pub(crate) async fn finish(
     if let Some(known) = record.data.get(CLUSTER_ID) {
         return Ok(record.data.contains_key(FOUNDER) && Some(known) == id.as_ref());
     }
-    // It could add a credential after the others have been revoked.
+    // End the rescue pod first: the pod could add a credential after the other credentials have been revoked.
     if let Some(pod) = api.get::<Pod>(&release.name("rescue")).await? {
         api.delete::<Pod>(&pod.metadata).await?;
         bail!(
@@ -208,7 +211,7 @@ pub(crate) async fn finish(
 /// Joins the agents that are in no cluster.
 #[derive(Default)]
 pub(crate) struct Joiner {
-    /// When and why the joins of nodes have failed.
+    /// The time and the reason of each recently failed join, by node name.
     failures: BTreeMap<String, (Instant, String)>,
 }
 
@@ -227,7 +230,7 @@ impl Joiner {
             if node.agent != Agent::InNoCluster || node.is_terminating() {
                 continue;
             }
-            // A node without an incarnation is what an interrupted join leaves.
+            // Only a node with an incarnation has lost its data. An interrupted join leaves a node without an incarnation.
             if known.is_some_and(|known| known.incarnation.is_some()) {
                 let text =
                     "the node has lost its data directory; restore agent.dataDirectory, or run `weft join`";
@@ -252,7 +255,7 @@ impl Joiner {
 }
 
 async fn join(cluster: &Cluster, address: &str) -> weft_client::Result<()> {
-    // The agent keeps the addresses that it is given, so they are those that the members advertise.
+    // The joining agent keeps the addresses that it is given, so pass the addresses that the members advertise.
     let members = cluster.map.nodes.values().map(|node| &node.control_address);
     let members = members.filter(|member| *member != address);
     cluster.client.at(members)?.join(address, false).await.map(drop)
