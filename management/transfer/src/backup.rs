@@ -1,4 +1,4 @@
-//! Backups of a cluster's volumes: what joins a [`Client`](weft_client::Client) and a [`Repository`].
+//! Backups of a cluster's volumes. This module connects a [`Client`](weft_client::Client) to a [`Repository`].
 
 mod choice;
 mod create;
@@ -18,11 +18,11 @@ pub use choice::{Choice, Selection};
 pub use restore::{RestoreOptions, Restored};
 pub use runner::run_schedules;
 
-/// A repository, which need not exist yet.
+/// The location and the keys of a repository, which need not exist yet.
 pub struct Backups {
-    /// Where it is.
+    /// The repository's location.
     pub location: Location,
-    /// The keys that may open it. The first encrypts a new one.
+    /// The keys that may open the repository. A new repository is encrypted with the first key.
     pub keys: Vec<ClusterKey>,
 }
 
@@ -85,7 +85,7 @@ impl Backups {
             .map_err(of_repository)
     }
 
-    /// Lists the backups of a volume, or for `None` of all, by volume and from the oldest to the newest.
+    /// Lists the backups of `volume`, or of all volumes for `None`. They are ordered by volume, then from oldest to newest.
     pub async fn list(&self, volume: Option<&str>) -> Result<Vec<BackupInfo>> {
         let repository = self.open().await?;
         let mut entries = repository.list(volume).await.map_err(of_repository)?;
@@ -96,7 +96,7 @@ impl Backups {
         Ok(entries.iter().map(BackupInfo::new).collect())
     }
 
-    /// Reads the backups that `source` names, or all. Damage is part of the result.
+    /// Reads and verifies the backups that `source` names, or all backups. Damage is reported in the result, not as an error.
     pub async fn verify(
         &self,
         source: Option<Reference<'_>>,
@@ -106,7 +106,7 @@ impl Backups {
             .await
     }
 
-    /// Does [`Self::verify`] for any choice of backups.
+    /// Like [`Self::verify`], for any choice of backups.
     pub async fn verify_chosen(&self, choice: Choice<'_>, observer: &impl Observer) -> Result<Vec<Verified>> {
         let repository = self.open().await?;
         let verify = async {
@@ -127,12 +127,12 @@ impl Backups {
         verify.await.map_err(of_repository)
     }
 
-    /// Deletes the selected backups, and then the data that no other one needs.
+    /// Deletes the selected backups, and then the data that no remaining backup needs.
     pub async fn prune(&self, selection: Selection<'_>, dry_run: bool) -> Result<Pruned> {
         self.prune_observed(selection, dry_run, &crate::Log).await
     }
 
-    /// Does [`Self::prune`] until `observer` interrupts it.
+    /// Like [`Self::prune`], but `observer` can interrupt the prune.
     pub async fn prune_observed(
         &self,
         selection: Selection<'_>,

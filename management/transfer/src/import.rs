@@ -1,4 +1,4 @@
-//! Creating a volume from a raw image. It is filled under another name, and renamed when it is complete.
+//! Creating a volume from a raw image. The volume is filled under a temporary name, and renamed when it is complete.
 
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use weft_client::{
@@ -7,28 +7,29 @@ use weft_client::{
 
 use crate::{DEPTH, Log, Observer, is_zero};
 
-/// Chunks that a source should return at once. A volume of unknown size grows by as much.
+/// The number of chunks that a source should return in one batch. If the image's size is unknown, the volume grows by one
+/// batch at a time.
 pub const BATCH_CHUNKS: usize = 32;
 
-/// The first bytes of the formats that are mistaken for raw images.
+/// The magic bytes and the names of the formats that users mistake for raw images.
 const CONTAINERS: [(&[u8], &str); 3] = [(b"QFI\xfb", "qcow2"), (b"KDMV", "VMDK"), (b"vhdxfile", "VHDX")];
 
 /// An image that is read from its start to its end.
 #[expect(async_fn_in_trait, reason = "an import runs on one thread")]
 pub trait Source {
-    /// Returns the next chunks of [`CHUNK_BYTES`], or none at the end. Zeroes complete the last one.
+    /// Returns the next chunks of [`CHUNK_BYTES`], or no chunks at the end of the image. The last chunk is padded with zeroes.
     async fn next_batch(&mut self) -> Result<Vec<Vec<u8>>>;
 }
 
-/// What is known about an image before it is read.
+/// The properties of an image that are known before the image is read.
 pub struct Image {
-    /// What messages call it.
+    /// The image's name in messages.
     pub label: String,
-    /// Its length; `None` for a stream.
+    /// The image's length; `None` for a stream.
     pub bytes: Option<u64>,
     /// The logical block size that hosts will see.
     pub block_bytes: u32,
-    /// Whether to take it as raw even if it looks like a qcow2, VMDK or VHDX file.
+    /// Whether to import the image as raw even if it looks like a qcow2, VMDK or VHDX file.
     pub force: bool,
 }
 
@@ -37,7 +38,7 @@ pub struct Import<'a> {
     client: &'a Client,
     volume: UnfinishedVolume,
     image: Image,
-    /// With the size that the volume has now.
+    /// The volume's settings. `size_bytes` follows the volume as it grows.
     spec: VolumeSpec,
     may_grow: bool,
 }
@@ -108,7 +109,7 @@ impl<'a> Import<'a> {
         })
     }
 
-    /// Copies the image, and gives the volume its name. Returns the volume's size.
+    /// Copies the image, and gives the volume its final name. Returns the volume's size.
     ///
     /// # Errors
     /// `Refused` if the image is empty, too large or not raw.
@@ -131,7 +132,7 @@ impl<'a> Import<'a> {
                 .step_by(CHUNK_BYTES as usize)
                 .zip(batch)
                 .filter(|(_, data)| !is_zero(data));
-            // The next batch is read while this one is written.
+            // Read the next batch while the current batch is written.
             (batch, ()) = tokio::try_join!(source.next_batch(), self.write(chunks.collect(), end))?;
             offset = end;
             observer.progress(offset, self.image.bytes);
@@ -165,7 +166,7 @@ impl<'a> Import<'a> {
         Ok(())
     }
 
-    /// Writes the chunks that the image has before `end`.
+    /// Writes `chunks`, each at its byte offset, and records that the image has been copied up to `end`.
     pub(crate) async fn write(&mut self, chunks: Vec<(u64, Vec<u8>)>, end: u64) -> Result<()> {
         self.grow_to(end).await?;
         let writes = stream::iter(chunks).map(|(at, data)| self.volume.contents().write(at, data));
@@ -174,7 +175,7 @@ impl<'a> Import<'a> {
         Ok(())
     }
 
-    /// Gives the volume its name, and at least the size `end`. Returns its size.
+    /// Grows the volume to at least `end` bytes, and gives the volume its final name. Returns the volume's size.
     pub(crate) async fn finish(&mut self, end: u64) -> Result<u64> {
         self.grow_to(end).await?;
         self.volume.finish().await?;
