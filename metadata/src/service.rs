@@ -10,7 +10,7 @@
 //! - `issuer`, `security`: certificates; `rights`: what each caller may propose and read.
 //!
 //! The agent owns the listener, which authenticates callers. [`MetadataService::add_to`] adds the member's gRPC services to
-//! it.
+//! the listener's routes.
 //!
 //! Functions that drive openraft return boxed futures. An `async fn` would be compiled, with openraft, in every calling
 //! crate.
@@ -122,7 +122,7 @@ pub struct Timing {
     pub election_max: Duration,
     /// The number of log entries between snapshots.
     pub snapshot_entries: u64,
-    /// A voter that has not replied to the leader for longer than this is replaced by another member, if there is one.
+    /// A voter that has not replied to the leader for longer than this is replaced, if another member is available.
     pub voter_patience: Duration,
 }
 
@@ -216,7 +216,7 @@ impl MetadataService {
         let (folder, files) = (directory.clone(), directory.clone());
         let (log, machine) = tokio::task::spawn_blocking(move || {
             let log = LogStore::open(&directory.join(LOG), SEGMENT_BYTES)?;
-            // A restart replays only an eighth of the entries that it would replay from a snapshot alone.
+            // With the stored state, a restart replays only an eighth of the entries that a snapshot alone would need.
             let machine = StateMachine::open(&directory, log.end(), timing.snapshot_entries / 8)?;
             machine.check_covers(log.purged())?;
             Ok::<_, io::Error>((log, machine))
@@ -324,7 +324,8 @@ impl MetadataService {
             .await
             .map_err(|error| ServiceError::Raft(error.to_string()))?;
         self.write(Command::Init(cluster)).await?;
-        // The level is a separate command, so that the first release refuses the log. It would ignore a new field of `Init`.
+        // The level is a separate command, so that the first release refuses the log. That release would ignore a new field
+        // of `Init`.
         let level = first.max_level.min(Level::MAX);
         // An interrupted `init` of an older release may have added the node already; that cluster keeps its level.
         if self
@@ -382,8 +383,10 @@ impl MetadataService {
             .add_service(InterceptedService::new(members, self.own.clone()))
     }
 
-    /// Sets the client of this node's agent. Only the first call counts. A node outside the Raft group receives nothing from
-    /// the group, so it learns from that client where to redirect a caller that looks for the leader.
+    /// Sets the client of this node's agent. Only the first call counts.
+    ///
+    /// A member outside the Raft group receives nothing from the group. Such a member learns from the client where to
+    /// redirect a caller that looks for the leader.
     pub fn set_guide(&self, client: &MetadataClient) {
         self.guide.get_or_init(|| client.clone());
     }
@@ -446,13 +449,14 @@ impl MetadataService {
         self.write(command.stamped(self.shared.level(), stamp)).boxed()
     }
 
-    /// Returns a read-only view for metrics and reports. It describes this member, not one that is started later.
+    /// Returns a read-only view for metrics and reports. The view does not follow a member that is started later on the same
+    /// files.
     #[must_use]
     pub fn monitor(&self) -> Monitor {
         self.monitor.clone()
     }
 
-    /// Returns the cluster's health if this member leads and a majority has acknowledged it lately.
+    /// Returns the cluster's health, or `None` unless this member leads and a majority has recently acknowledged its leadership.
     #[must_use]
     pub fn health(&self) -> Option<ClusterHealth> {
         self.monitor().health()
@@ -467,8 +471,10 @@ impl MetadataService {
     }
 
     /// If this member leads, passes the leadership to the voter among `eligible` that has the most of the log, or to the
-    /// next voter if that transfer fails. Returns the new leader, or `None` if this member did not lead, no eligible voter
-    /// is left, or no successor was elected in time.
+    /// next voter if that transfer fails.
+    ///
+    /// Returns the new leader, or `None` if this member did not lead, no eligible voter is left, or no successor was elected
+    /// in time.
     pub fn transfer_leadership(&self, mut eligible: BTreeSet<NodeId>) -> BoxFuture<'_, Option<NodeId>> {
         let transfer = async move {
             loop {
@@ -509,7 +515,7 @@ impl MetadataService {
     }
 }
 
-/// Whether `directory` still has the Raft log, and so what its member has promised as a voter. Without the log, the node has
+/// Whether `directory` still has the Raft log, which holds the member's promises as a voter. Without the log, the node has
 /// to start a new member with another ID.
 #[must_use]
 pub fn has_log(directory: &Path) -> bool {
@@ -519,7 +525,7 @@ pub fn has_log(directory: &Path) -> bool {
                 .extension()
                 .is_some_and(|extension| extension == "wal")
         }),
-        // The log may exist. Opening it will report what is wrong.
+        // The log may exist. The attempt to open the log will report the error.
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     }
 }
@@ -527,7 +533,7 @@ pub fn has_log(directory: &Path) -> bool {
 /// If this member leads, returns the other voter among `eligible` that has the most of the log.
 fn successor(raft: &RaftGroup, eligible: &BTreeSet<NodeId>) -> Option<u64> {
     let metrics = raft.metrics().borrow_watched().clone();
-    // Only a leader has these.
+    // Only a leader has replication metrics.
     let replicated = metrics.replication.as_ref()?;
     let voters = metrics.membership_config.membership().voter_ids();
     voters
@@ -550,8 +556,10 @@ pub fn voters_among(wished: usize, members: usize) -> Option<usize> {
         .find(|count| *count <= wished && *count <= members)
 }
 
-/// Returns the connections of a listener, with `TCP_NODELAY` set. A tonic server that is given its connections does not set
-/// that option itself, and a reply of two packets then waits 40 ms for an acknowledgement.
+/// Returns the connections of a listener, with `TCP_NODELAY` set.
+///
+/// A tonic server that is given its connections does not set that option, and a reply of two packets then waits 40 ms for an
+/// acknowledgement.
 pub fn incoming(listener: TcpListener) -> TcpIncoming {
     TcpIncoming::from(listener).with_nodelay(Some(true))
 }

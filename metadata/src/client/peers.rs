@@ -1,4 +1,4 @@
-//! What a client knows of its cluster's nodes, and which of them it asks next.
+//! The nodes that a client knows, and the choice of the node to ask next.
 //!
 //! `docs/design/scale.md`, "The search for a leader".
 
@@ -12,22 +12,22 @@ use weft_proto::id::{ClusterId, MapVersion};
 use weft_state::map::Cluster;
 use weft_state::{ClusterMap, Level};
 
-/// Up to this many addresses, all are asked in turn. It costs no more than asking five voters and one other node.
+/// Up to this many addresses, a search asks all of them in turn. That costs no more than asking five voters and one other node.
 const SMALL_CLUSTER: usize = 6;
-/// Between two requests to nodes that are not known to vote, in case the known voters have been replaced.
+/// The interval between requests to nodes that are not known to vote. They are asked in case the known voters were replaced.
 const NON_VOTER_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Shared by the clones of a client.
+/// A client's knowledge of the cluster, shared by the client's clones.
 #[derive(Debug, Default)]
 pub(super) struct Peers {
     /// Control addresses, in the order in which they are asked.
     pub(super) addresses: Vec<String>,
-    /// Those of the nodes, by the latest map that was seen, and its version.
+    /// The nodes' control addresses in the latest map that the client has seen. `version` is the version of that map.
     nodes: BTreeSet<String>,
     version: Option<MapVersion>,
-    /// Those of the voters; empty while they are unknown.
+    /// The voters' control addresses; empty while the voters are unknown.
     pub(super) voters: BTreeSet<String>,
-    /// The highest level that was seen. It never falls.
+    /// The highest cluster level that the client has seen. A cluster's level never falls.
     pub(super) level: Level,
     /// The cluster that requests are for, once that is known.
     pub(super) cluster: Option<ClusterId>,
@@ -37,13 +37,13 @@ pub(super) struct Peers {
     pub(super) round: Option<Instant>,
     /// The presumed leader.
     pub(super) leader: Option<String>,
-    /// Whether the leader itself has replied, and was not only named in a redirect.
+    /// Whether `leader` has itself replied as the leader, and was not only named in a redirect.
     is_confirmed: bool,
     channels: BTreeMap<String, Channel>,
     /// Indices of `addresses` at which the search continues.
     next_candidate: usize,
     next_non_voter: usize,
-    /// `None` until a search begins.
+    /// When the search asks the next non-voter. `None` until a search starts.
     non_voter_due: Option<Instant>,
 }
 
@@ -55,9 +55,9 @@ impl Peers {
         }
     }
 
-    /// Learns the nodes' addresses, and forgets those of nodes that are gone or have moved.
+    /// Adds the nodes' addresses from `map`, and forgets the addresses of nodes that were removed or have moved.
     pub(super) fn learn(&mut self, map: &ClusterMap) {
-        // A former leader may be behind what has been seen already.
+        // A former leader may send a map that is older than a map the client has already seen.
         if map.nodes.is_empty() || Some(map.version) < self.version {
             return;
         }
@@ -67,7 +67,8 @@ impl Peers {
         self.cluster = self.cluster.or(map.cluster.as_ref().map(group));
         let nodes = map.nodes.values().map(|node| node.control_address.clone());
         let former = std::mem::replace(&mut self.nodes, nodes.collect());
-        // Those given at the beginning stay: they may be right where the map is old.
+        // Keep the addresses that the client was created with, unless a map has listed them and this map does not. They may
+        // be right while the map is outdated.
         self.addresses
             .retain(|address| self.nodes.contains(address) || !former.contains(address));
         let known = BTreeSet::from_iter(&self.addresses);
@@ -90,7 +91,7 @@ impl Peers {
         }
     }
 
-    /// Returns the leader, or else the next address of the search. Skips those in `pending`.
+    /// Returns the leader's address, or else the next address of the search. Skips the addresses in `pending`.
     pub(super) fn next_address(&mut self, now: Instant, pending: &BTreeSet<String>) -> Option<String> {
         if let Some(leader) = self.leader.as_ref().filter(|leader| !pending.contains(*leader)) {
             return Some(leader.clone());
@@ -118,7 +119,7 @@ impl Peers {
         advance(&mut self.next_candidate, true)
     }
 
-    /// Returns the channel to `address`. Before it makes a new one, it closes those that a search does not need again.
+    /// Returns the channel to `address`. Before opening a new channel, closes the channels that a search will not need again.
     pub(super) fn channel(
         &mut self,
         address: &str,
@@ -136,9 +137,9 @@ impl Peers {
         Some(channel)
     }
 
-    /// Notes the redirect of `asked`. Returns whether it names a new leader, which can be asked at once.
+    /// Records a redirect from the node at `asked`. Returns whether the redirect names a new leader, which can be asked at once.
     pub(super) fn redirected(&mut self, asked: &str, redirect: grpc::Redirect) -> bool {
-        // Its sender may be out of date, so it removes none. Only a leader replaces the list.
+        // The sender may be out of date, so a redirect only adds voters. Only a leader's reply replaces the list.
         self.voters.extend(redirect.voter_addresses);
         let to = redirect.leader_address;
         if to.is_empty() || to == asked {
@@ -155,7 +156,7 @@ impl Peers {
         is_new
     }
 
-    /// Notes that `address` has replied as the leader. Returns whether it had not done so before.
+    /// Records that `address` has replied as the leader. Returns `false` if that node was already the confirmed leader.
     pub(super) fn confirm(&mut self, address: &str) -> bool {
         self.non_voter_due = None;
         if self.is_confirmed && self.leader.as_deref() == Some(address) {
@@ -165,12 +166,12 @@ impl Peers {
         true
     }
 
-    /// Notes that `address` has not replied in time. Its connection stays; the keep-alive closes it if it is dead.
+    /// Records that `address` has not replied in time. The channel stays open, since the keep-alive closes a dead connection.
     pub(super) fn timed_out(&mut self, address: &str) {
         self.leader.take_if(|leader| leader == address);
     }
 
-    /// Notes that a request to `address` has failed.
+    /// Records that a request to `address` has failed, and drops the channel.
     pub(super) fn failed(&mut self, address: &str) {
         self.timed_out(address);
         self.channels.remove(address);

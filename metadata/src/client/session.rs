@@ -1,4 +1,4 @@
-//! An incarnation's session with the leader: heartbeats, by which it counts as alive, and the search for who leads.
+//! An incarnation's session with the leader: the heartbeats that show the incarnation is alive, and the search for the leader.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -17,12 +17,12 @@ use weft_state::leader::{HEARTBEAT, SILENCE};
 
 use super::{MetadataClient, PAUSE, Stub, stub};
 
-/// After this silence of its leader, an agent searches for another one. It keeps the session meanwhile: the leader may only
-/// be slow, and new connections would slow it further.
+/// After the leader has been silent this long, the agent searches for another leader. The session stays open meanwhile: the
+/// leader may only be slow, and new connections would slow it further.
 pub(super) const SESSION_SILENCE: Duration = Duration::from_millis(600);
-/// After this silence a session is closed. The keep-alive closes a dead connection much sooner.
+/// After the leader has been silent this long, the session is closed. The keep-alive closes a dead connection much sooner.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pauses in which a session that looks for its leader asks every candidate.
+/// The number of pauses within which a search for the leader asks every candidate.
 const SEARCH: usize = 6;
 const _: () = assert!(SESSION_SILENCE.as_millis() + SEARCH as u128 * PAUSE.as_millis() < SILENCE.as_millis());
 
@@ -30,19 +30,20 @@ const _: () = assert!(SESSION_SILENCE.as_millis() + SEARCH as u128 * PAUSE.as_mi
 const LONG_PAUSE: Duration = Duration::from_millis(100);
 const _: () = assert!(SEARCH as u128 * LONG_PAUSE.as_millis() < SILENCE.as_millis());
 
-/// A session that a leader has answered.
+/// A session whose first heartbeat a leader has acknowledged.
 pub(super) struct Session {
     address: String,
     heartbeat: grpc::Heartbeat,
     beats: tokio::sync::mpsc::Sender<grpc::Heartbeat>,
     replies: tonic::Streaming<grpc::HeartbeatReply>,
-    /// Whether its incarnation has not been declared dead.
+    /// `false` if the leader has reported that the session's incarnation was declared dead.
     is_live: bool,
 }
 
 impl MetadataClient {
-    /// Returns the last of the leader's heartbeat rounds up to `deadline`, or `deadline` if no round is known. The thread
-    /// wakes for its heartbeat then, so other periodic work is cheapest at that time.
+    /// Returns the last of the leader's heartbeat rounds up to `deadline`, or `deadline` if no round is known.
+    ///
+    /// The thread wakes for its heartbeat in each round anyway, so other periodic work is cheapest at that time.
     #[must_use]
     pub fn round_before(&self, deadline: Instant) -> Instant {
         self.lock()
@@ -50,9 +51,11 @@ impl MetadataClient {
             .map_or(deadline, |round| round_before(round, deadline))
     }
 
-    /// Begins a session with the leader. It does not wait for a silent node, but asks the next one after a pause: several
-    /// servers may have failed at once, and a new leader waits for a second. Each node gets one attempt at a time, so that
-    /// a slow leader does not get more work.
+    /// Finds the leader, and starts a session.
+    ///
+    /// The search does not wait for a silent node, but asks the next node after a pause: several servers may have failed at
+    /// once, and a new leader waits only one second for sessions. Each node gets one attempt at a time, so that a slow
+    /// leader does not get more work.
     pub(super) async fn begin_session(&self, incarnation: IncarnationId) -> Session {
         self.search(incarnation, BTreeSet::new()).await
     }
@@ -89,8 +92,8 @@ impl MetadataClient {
         }
     }
 
-    /// How many nodes are asked at once for a session. All candidates have been asked after [`SEARCH`] pauses, well within
-    /// the second that a new leader gives sessions to come.
+    /// Returns how many nodes to ask at once for a session. All candidates have been asked after [`SEARCH`] pauses, well
+    /// within the second that a new leader waits for sessions.
     fn breadth(&self) -> usize {
         let peers = self.lock();
         match peers.leader {
@@ -99,12 +102,13 @@ impl MetadataClient {
         }
     }
 
-    /// Stretches a timeout that suits a node timeout of one second, so that a slow leader is not taken for a lost one.
+    /// Scales `timeout`, which suits a node timeout of one second, to the cluster's node timeout. A slow leader is then not
+    /// mistaken for a failed leader.
     fn scaled(&self, timeout: Duration) -> Duration {
         timeout * self.lock().node_timeout_seconds.max(1)
     }
 
-    /// Asks one member for a session; it has begun with the first answer.
+    /// Asks one member for a session. Returns the session once the member has acknowledged a heartbeat as the leader.
     async fn try_session(
         &self,
         address: String,
@@ -116,7 +120,7 @@ impl MetadataClient {
             incarnation: incarnation.0,
             max_level: Level::MAX.0,
         };
-        // The first heartbeat goes with the request: the leader answers only when it has one.
+        // Send the first heartbeat with the request, because the leader replies only to heartbeats.
         let _ = beats.try_send(heartbeat);
         let outbound = tokio_stream::wrappers::ReceiverStream::new(received);
         let first = async {
@@ -124,7 +128,7 @@ impl MetadataClient {
             let reply = replies.message().await?;
             Ok::<_, tonic::Status>((replies, reply))
         };
-        // A slow leader must hear of this agent before it has replied.
+        // Keep sending heartbeats while waiting: a slow leader must receive them even before its first reply.
         let keep_beating = async {
             let until = Instant::now() + self.scaled(SESSION_TIMEOUT);
             while Instant::now() < until {
@@ -145,7 +149,7 @@ impl MetadataClient {
             .is_some_and(|reply| !reply.voter_addresses.is_empty());
         let is_live = self.heard(&address, reply)?.live;
         if !names_voters {
-            // A leader of an earlier release would not report a change of the voters either.
+            // A leader of an older release names no voters and would not report a change of voters, so forget the known voters.
             self.lock().voters.clear();
         }
         Some(Session {
@@ -157,7 +161,7 @@ impl MetadataClient {
         })
     }
 
-    /// What a member has answered to a heartbeat, if that member leads.
+    /// Records a member's reply to a heartbeat. Returns the acknowledgement, or `None` unless that member leads.
     fn heard(&self, address: &str, reply: Option<grpc::HeartbeatReply>) -> Option<grpc::HeartbeatAck> {
         use grpc::heartbeat_reply::Result::{Ack, Redirect};
         let reply = reply.unwrap_or_default();
@@ -183,7 +187,8 @@ impl MetadataClient {
         }
     }
 
-    /// Keeps one session until it ends. Returns its successor if another leader was found while it was silent.
+    /// Sends the heartbeats of one session until the session ends. Returns the next session if another leader was found
+    /// while this session's leader was silent.
     pub(super) async fn beat(&self, session: Session, live: &watch::Sender<bool>) -> Option<Session> {
         let Session {
             address,
@@ -226,8 +231,10 @@ impl MetadataClient {
     }
 }
 
-/// When to send the heartbeat that is `due`, after `ack` has come `now`: in the leader's round, unless that is later. An
-/// answer that was long on its way must not make its leader wait.
+/// Returns when to send the next heartbeat, after `ack` has arrived at `now`: in the leader's next round, but no later than
+/// `due`.
+///
+/// A delayed acknowledgement must not delay the heartbeat that the leader waits for.
 fn next_heartbeat(due: Instant, now: Instant, ack: grpc::HeartbeatAck) -> Instant {
     match ack.next_round_us {
         0 => due,

@@ -1,17 +1,16 @@
-//! The write-ahead log's files: segments, appended to by one writer, flushed once per batch.
+//! The segment files of the write-ahead log. One writer appends records, and flushes once per batch.
 //!
-//! What is promised: once [`Wal::flush`] has returned, every record appended before it is found again by
-//! [`Wal::open`], whatever happens to the process or the power. Records appended and not flushed may be found or not,
-//! but never a later one without all earlier ones.
+//! Once [`Wal::flush`] has returned, [`Wal::open`] finds every record that was appended before the flush, even after a crash
+//! or a power loss. Records that were not flushed may be lost, but a record is never found without all earlier records.
 //!
-//! Each segment is preallocated and zeroed, so that a flush writes data and no metadata of the file system (and
-//! `fdatasync` is enough). It begins with a record that repeats everything said in earlier segments and still true,
-//! except entries, so a segment can be deleted as soon as all its entries are purged.
+//! Each segment is preallocated and zeroed, so that a flush changes no file system metadata and `fdatasync` is enough. A
+//! segment's first record repeats all state from earlier segments that is still valid, except the entries. So a segment can
+//! be deleted as soon as all its entries are purged.
 //!
-//! A torn tail (records after the last flush, in part) is cut off and zeroed at open. A broken record that must have
-//! been flushed before is damage, and reported: nothing that was answered is dropped in silence.
+//! Opening the log cuts off and zeroes a torn tail: records after the last flush that were only partly written. A broken
+//! record that must have been flushed is reported as damage, so that an acknowledged record is not dropped silently.
 //!
-//! It knows neither Raft nor CBOR: bodies are bytes. `docs/format/raft.md`.
+//! This module knows neither Raft nor CBOR, and treats record bodies as bytes. See `docs/format/raft.md`.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,7 +19,7 @@ use std::path::{Path, PathBuf};
 use super::record::{self, RecordKind};
 use crate::disk::{self, DiskFile};
 
-/// Bytes of a segment. Guessed: some thousand commands, and zeroed in some milliseconds.
+/// The size of a segment. Guessed: a segment holds a few thousand commands, and is zeroed in a few milliseconds.
 pub(crate) const SEGMENT_BYTES: u64 = 4 << 20;
 
 /// The files of one log, open for appending.
@@ -28,18 +27,18 @@ pub(crate) const SEGMENT_BYTES: u64 = 4 << 20;
 pub(super) struct Wal {
     directory: PathBuf,
     segment_bytes: u64,
-    /// Oldest first; the last one is appended to.
+    /// The segments, oldest first. Records are appended to the last segment.
     segments: VecDeque<Segment>,
     file: DiskFile,
-    /// Where the next batch goes in the last segment.
+    /// The offset of the next batch in the last segment.
     offset: u64,
-    /// Bytes of the last segment that are allocated.
+    /// The preallocated size of the last segment.
     allocated: u64,
     sequence: u64,
     batch: u32,
     /// The batch being collected.
     pending: Vec<u8>,
-    /// After a write or flush that did not succeed nothing is trusted any more.
+    /// A write, a flush or the creation of a segment has failed. The files cannot be trusted, so every later flush fails.
     poisoned: bool,
 }
 
@@ -47,13 +46,13 @@ pub(super) struct Wal {
 struct Segment {
     number: u64,
     path: PathBuf,
-    /// The largest index of an entry in it, 0 for none.
+    /// The largest index of an entry in the segment, or 0 if the segment has no entry.
     last_index: u64,
 }
 
 impl Wal {
-    /// Opens the log in `directory`, or begins one; `found` is called with every record, in order, and answers the
-    /// index of an entry (0 for anything else).
+    /// Opens the log in `directory`, or creates a log. Calls `found` with every record, in order. `found` returns the index
+    /// of an entry, and 0 for any other record.
     pub(super) fn open(
         directory: &Path,
         segment_bytes: u64,
@@ -70,10 +69,11 @@ impl Wal {
             let is_last = position + 1 == numbers.len();
             check_version(&bytes, 0)?;
             if !replay.goes_on_in(&bytes) {
-                // The crash came while the segment was being made: nothing was in it.
+                // A crash interrupted the creation of this segment, so the segment holds no flushed record.
                 if is_last && later_record(&bytes, 0, replay.batch).is_none() {
                     disk::remove(&path)?;
-                    // Before the one before it is written to again, whose end would not be looked at otherwise.
+                    // Make the removal durable before appending to the previous segment again, so that the previous segment
+                    // is still the last after another crash.
                     disk::sync_directory(directory)?;
                     continue;
                 }
@@ -126,18 +126,18 @@ impl Wal {
         })
     }
 
-    /// Whether the last segment has nothing in it: its first record is still to come.
+    /// Whether the last segment still lacks its first record.
     pub(super) fn is_empty(&self) -> bool {
         self.offset == 0 && self.pending.is_empty()
     }
 
-    /// Writes the first record of a log that was just begun.
+    /// Writes and flushes the first record of a new log.
     pub(super) fn begin(&mut self, first: &[u8]) -> io::Result<()> {
         self.append(RecordKind::SEGMENT, first, 0);
         self.flush()
     }
 
-    /// Adds a record to the batch. `index` is that of an entry, 0 for anything else.
+    /// Adds a record to the batch. `index` is the index of an entry, and 0 for any other record.
     pub(super) fn append(&mut self, kind: RecordKind, body: &[u8], index: u64) {
         record::write(&mut self.pending, kind, self.sequence, self.batch, body);
         self.sequence = self.sequence.wrapping_add(1);
@@ -146,12 +146,12 @@ impl Wal {
         }
     }
 
-    /// Whether the batch and another record of this size would leave the segment's preallocated space.
+    /// Whether the batch and another record with a body of `body_bytes` would exceed the segment's preallocated space.
     pub(super) fn is_full(&self, body_bytes: usize) -> bool {
         self.offset + (self.pending.len() + record::size(body_bytes)) as u64 > self.allocated
     }
 
-    /// Writes the batch and makes it durable. After an error the log answers nothing but errors.
+    /// Writes the batch and makes it durable. After an error, every later flush fails.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         if self.poisoned {
             return Err(io::Error::other("the log has failed to flush before"));
@@ -173,7 +173,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Ends the segment and begins a new one, with `first` as its first record. The batch must be empty.
+    /// Starts a new segment, with `first` as its first record. The batch must be empty.
     pub(super) fn roll(&mut self, first: &[u8]) -> io::Result<()> {
         debug_assert!(self.pending.is_empty(), "a batch lies within one segment");
         let number = self.segments.back().map_or(1, |segment| segment.number + 1);
@@ -199,36 +199,37 @@ impl Wal {
         while self.segments.len() > 1 && self.segments[0].last_index <= index {
             if let Some(segment) = self.segments.pop_front() {
                 disk::remove(&segment.path)?;
-                // One after the other: a gap between segments that are left is damage.
+                // Sync after each removal: if a crash reordered the removals, the gap between the remaining segments would
+                // count as damage.
                 disk::sync_directory(&self.directory)?;
             }
         }
         Ok(())
     }
 
-    /// Bytes of the files.
+    /// Returns the total size of the segment files.
     pub(super) fn disk_bytes(&self) -> u64 {
         (self.segments.len() as u64 - 1) * self.segment_bytes + self.allocated
     }
 }
 
-/// How far the records have been read.
+/// The position of the replay that opens the log.
 #[derive(Default)]
 struct Replay {
-    /// Sequence of the next record, once one is known.
+    /// The sequence that the next record must have. `None` before the first record.
     expected: Option<u64>,
-    /// That of the last record.
+    /// The batch number of the last record that was read.
     batch: u32,
 }
 
 impl Replay {
-    /// Whether a segment of these bytes follows upon what was read.
+    /// Whether the segment in `bytes` starts with a valid first record that continues the sequence read so far.
     fn goes_on_in(&self, bytes: &[u8]) -> bool {
         let follows = |sequence| self.expected.is_none_or(|expected| sequence == expected);
         record::read(bytes).is_some_and(|first| first.kind == RecordKind::SEGMENT && follows(first.sequence))
     }
 
-    /// Reads the records of a segment. Answers where they end, and the largest index of an entry.
+    /// Passes the records of a segment to `found`. Returns the offset at which they end, and the largest index of an entry.
     fn read(
         &mut self,
         bytes: &[u8],
@@ -248,7 +249,7 @@ impl Replay {
     }
 }
 
-/// The numbers of the segments that are there, in order.
+/// Returns the numbers of the segments in `directory`, in order. Fails if the numbers have a gap.
 fn segment_numbers(directory: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
     for entry in std::fs::read_dir(directory)? {
@@ -263,10 +264,10 @@ fn segment_numbers(directory: &Path) -> io::Result<Vec<u64>> {
     Ok(numbers)
 }
 
-/// Writes what was found in the last segment once more, up to `end`, and zeroes the rest.
+/// Rewrites the last segment up to `end`, zeroes the rest, and syncs the file.
 ///
-/// Whoever opens the log takes what was found for durable. It may have been in the kernel's memory alone: the process
-/// ended before its flush, or the flush failed, after which the kernel takes what it could not write for written.
+/// The caller of `Wal::open` treats the replayed records as durable, but they may exist only in the page cache. The process
+/// may have ended before its flush. Or the flush failed, and the kernel then marked the unwritten pages as clean.
 fn make_durable(file: &DiskFile, bytes: &[u8], end: usize) -> io::Result<()> {
     let end = end.min(bytes.len());
     file.write_all_at(&bytes[..end], 0)?;
@@ -280,10 +281,10 @@ fn segment_path(directory: &Path, number: u64) -> PathBuf {
     directory.join(format!("{number:016x}.wal"))
 }
 
-/// A zeroed file of this size, durable under its name.
+/// Creates a zeroed file of `bytes` bytes, and makes the file and its directory entry durable.
 fn create(path: &Path, bytes: u64) -> io::Result<DiskFile> {
     let file = DiskFile::create(path)?;
-    // Written and not merely reserved: a flush must not have to change the file system's own metadata.
+    // Write zeroes instead of only reserving the space, so that a later flush need not change file system metadata.
     zero(&file, 0, bytes)?;
     file.sync_all()?;
     if let Some(directory) = path.parent() {
@@ -303,7 +304,8 @@ fn zero(file: &DiskFile, from: u64, to: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Where a record lies that was flushed after whatever stood at `offset`: two batches after `batch` or more.
+/// Returns the offset of the first record header, from `offset` on, that is two or more batches ahead of `batch`. Such a
+/// header proves that the record at `offset` had been flushed.
 fn later_record(bytes: &[u8], offset: usize, batch: u32) -> Option<usize> {
     (offset..bytes.len()).step_by(record::ALIGN).find(|&at| {
         record::read_header(&bytes[at..])
@@ -311,7 +313,8 @@ fn later_record(bytes: &[u8], offset: usize, batch: u32) -> Option<usize> {
     })
 }
 
-/// Refuses a record of a later release at `offset`. Taken for a torn tail, it would be erased with all that follows it.
+/// Fails if the record at `offset` comes from a later release. That record would otherwise be mistaken for a torn tail, and
+/// erased with all that follows.
 fn check_version(bytes: &[u8], offset: usize) -> io::Result<()> {
     match bytes.get(offset..).and_then(record::unknown_version) {
         Some(version) => Err(super::from_later_release(&format!(

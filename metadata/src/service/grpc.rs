@@ -38,9 +38,10 @@ use crate::raft::{Proposal, TypeConfig};
 use crate::store::Shared;
 use crate::wire::{Answer, Proposed, Query, Status};
 
-/// How often a proposal of placement is made again from a newer state before its refusal is the answer.
+/// The most attempts to commit a proposal that conflicts with newer state. After the last attempt, the refusal is returned.
 const PROPOSALS_MAX: u32 = 5;
-/// A little longer than the interval of reports, and shorter than a client waits for one member.
+/// How long a health query waits for missing reports: a little longer than the interval of reports, and shorter than a
+/// client waits for one member.
 const REPORT_WAIT: Duration = Duration::from_millis(1200);
 
 /// The service that clients call.
@@ -68,7 +69,8 @@ impl ClientService {
             Proposed::Command(command) => self.write_checked(caller, Command::clone(command)).await,
             Proposed::RaiseLevel => self.raise_level(caller).await,
             Proposed::Bands(request) => {
-                // A grant that is committed needs no proof that this member led when it was placed. A refusal does.
+                // Try without confirming the leadership first. A committed grant is valid whether or not this member led
+                // when it chose the drives. A refusal is valid only from the leader.
                 if let Ok(command) = self.shared.read(|state| propose::propose_bands(state, request))
                     && let granted @ Ok(Reply::Bands(_)) = self.write(command).await?
                 {
@@ -84,7 +86,7 @@ impl ClientService {
         }
     }
 
-    /// Commits a client's command, unless some member might be unable to decode it.
+    /// Commits a client's command, unless some member might be unable to decode the command.
     async fn write_checked(
         &self,
         caller: &Caller,
@@ -117,7 +119,7 @@ impl ClientService {
         if command.level() <= level {
             return self.write(command.stamped(level, stamp)).await;
         }
-        // This member may lag behind a raise.
+        // This member may not have applied a raise of the cluster level yet, so check again as the confirmed leader.
         self.write_placed(|state| {
             state.map.require_level(command.level())?;
             Ok(command.clone().stamped(state.map.level, stamp.clone()))
@@ -125,7 +127,8 @@ impl ClientService {
         .await
     }
 
-    /// Raises the level, and then records who did, since the history may only begin with the new level.
+    /// Raises the cluster level, and then records the caller in the history. The order matters, because the history may
+    /// exist only from the new level on.
     async fn raise_level(&self, caller: &Caller) -> Result<Result<Reply, GrpcStatus>, Redirected> {
         let reply = self.write_placed(|state| self.propose_level(state)).await?;
         if matches!(reply, Ok(Reply::Applied)) {
@@ -140,7 +143,7 @@ impl ClientService {
 
     fn propose_level(&self, state: &ClusterState) -> Result<Command, Refusal> {
         if state.map.level >= Level::MAX {
-            // Changes nothing, whichever nodes are down.
+            // The level is already the highest. An empty batch succeeds without a change, whichever nodes are down.
             return Ok(Command::Batch(Vec::new()));
         }
         let reported = self
@@ -150,7 +153,7 @@ impl ClientService {
         state.map.propose_level(Level::MAX, &reported)
     }
 
-    /// Notes the report of a session that begins, and forgets those of dead incarnations.
+    /// Records the highest level that the incarnation of a new session supports, and forgets the levels of dead incarnations.
     fn note_level(&self, incarnation: IncarnationId, max_level: Level) {
         self.shared.read(|state| {
             let mut reported = self
@@ -169,13 +172,14 @@ impl ClientService {
         match self.raft.client_write(Proposal(command)).await {
             Ok(response) => Ok(Ok(response.data)),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => Err(forward.into()),
-            // The entry may have been committed all the same: the client repeats it.
+            // The entry may have been committed anyway. The client repeats the command.
             Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(forward))) => Err(forward.into()),
             Err(error) => Ok(Err(GrpcStatus::unavailable(error.to_string()))),
         }
     }
 
-    /// Proposes a command made from the state as it is, again where it has moved on in the meantime.
+    /// Builds a command from the current state with `place`, and commits the command. Retries if the state has changed in
+    /// between, so that the command conflicts.
     async fn write_placed(
         &self,
         place: impl Fn(&ClusterState) -> Result<Command, Refusal>,
@@ -183,7 +187,7 @@ impl ClientService {
         let mut attempts = 0;
         loop {
             attempts += 1;
-            // A proposal is made from the leader's own state: a follower's may be old, and its refusal with it.
+            // Only the leader's state is current. A follower could refuse the command because its state is old.
             self.ensure_leader().await?;
             let command = match self.shared.read(&place) {
                 Ok(command) => command,
@@ -197,7 +201,7 @@ impl ClientService {
         }
     }
 
-    /// Sends callers on while openraft waits for a hung disk. It would answer nothing, and may not lead any more.
+    /// Redirects callers while openraft is blocked on a hung disk. openraft would not reply, and this member may no longer lead.
     fn check_responsive(&self) -> Result<(), Redirected> {
         if self.monitor.log.blocked_for() >= SYNC_MAX {
             return Err(Redirected::default());
@@ -234,15 +238,16 @@ impl ClientService {
         }
     }
 
-    /// Returns the control addresses of the voters; during a change, of the old and the new ones.
+    /// Returns the control addresses of the voters. During a membership change, includes both the old and the new voters.
     fn voter_addresses(&self) -> Vec<String> {
         let stored = Arc::clone(&self.raft.server_metrics().borrow_watched().membership_config);
         let voters = stored.membership().voter_ids();
         voters.filter_map(|voter| self.address_of(Some(voter))).collect()
     }
 
-    /// Whom this node's agent holds to lead, for a stranger. Agents are told nothing second-hand: they know every node,
-    /// and would send each other to a leader that is dead.
+    /// Returns the leader that this node's agent presumes, but only to a caller that has not seen a map yet.
+    ///
+    /// Agents get no such hint: they know every node, and would keep sending each other to a dead leader.
     pub(super) fn hearsay<T>(&self, request: &Request<T>) -> Option<String> {
         self.guide.get().filter(|_| is_of_a_stranger(request))?.leader()
     }
@@ -252,13 +257,13 @@ impl ClientService {
         self.shared.read(|state| self.addresses.of(&state.map, node))
     }
 
-    /// `None` while this member leads; otherwise who does.
+    /// Returns a redirect to the leader, or `None` while this member leads and is responsive.
     fn elsewhere(&self) -> Option<grpc::Redirect> {
         if let Err(redirected) = self.check_responsive() {
             return Some(self.redirect(redirected, None));
         }
         let redirected = {
-            // Looked at in place: this is asked for every heartbeat.
+            // Borrow the metrics instead of cloning them, because this runs for every heartbeat.
             let metrics = self.raft.server_metrics();
             let metrics = metrics.borrow_watched();
             let leads = metrics.current_leader == Some(metrics.id);
@@ -277,12 +282,12 @@ impl ClientService {
         Some(self.redirect(redirected, None))
     }
 
-    /// Whether nobody else can lead by now: a majority has acknowledged this leader within its lease.
+    /// Whether a majority has acknowledged this leader within its lease, so that no other member can lead yet.
     async fn holds_lease(&self) -> bool {
         let lease = Duration::from_millis(self.raft.config().election_timeout_max);
         let holds = {
-            // Looked at in place as well. openraft is asked, which then waits for the next acknowledgement, only where
-            // one is late.
+            // Check the borrowed metrics first. Ask openraft only if an acknowledgement is late, because openraft then waits
+            // for the next acknowledgement.
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
             metrics.last_quorum_acked.is_some_and(|at| at.elapsed() < lease)
@@ -293,7 +298,8 @@ impl ClientService {
                 .is_ok_and(|read| read.is_ok())
     }
 
-    /// Gives a new leader, or a new agent, the time of one report, so that health does not warn of a missing one.
+    /// Waits up to `REPORT_WAIT` for missing reports, so that the health does not warn only because the leader or an agent
+    /// is new.
     async fn wait_for_reports(&self) {
         let until = tokio::time::Instant::now() + REPORT_WAIT;
         let is_complete = || self.shared.read(|state| self.reports.is_complete(&state.map));
@@ -313,7 +319,8 @@ impl ClientService {
             self.shared
                 .read(|state| rights::check_proposal(state, &origin.access, proposed))
         };
-        // Agents' commands are checked against epochs by `apply`, and must not wait for a round of heartbeats.
+        // An agent's command that passes the check must not wait for a round of heartbeats. `apply` checks the command
+        // against epochs.
         if origin.access.role().is_some() || check().is_err() {
             self.ensure_leader().await?;
         }
@@ -354,7 +361,7 @@ impl ClientService {
     fn status(&self, state: &ClusterState) -> Status {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
-        // A node that has lost its data folder is no longer who it was, and nobody votes for that one.
+        // A node that has lost its data directory has a new member ID. Its former member must not be reported as that node.
         let node = |member| {
             let node = node_of(member);
             let known = state.map.nodes.get(&node);
@@ -381,8 +388,8 @@ impl ClientService {
     }
 }
 
-/// The members of which a minority can be spared now. While a change is under way a majority of the old voters is
-/// needed as well, so the new ones do not count before their membership is committed.
+/// Returns the voters of which a minority may fail now. A membership change also needs a majority of the old voters, so the
+/// new voters do not count until their membership is committed.
 pub(super) fn voters(metrics: &RaftMetrics<TypeConfig>) -> Vec<u64> {
     let stored = &metrics.membership_config;
     match stored.membership().get_joint_config().as_slice() {
@@ -392,7 +399,7 @@ pub(super) fn voters(metrics: &RaftMetrics<TypeConfig>) -> Vec<u64> {
     }
 }
 
-/// Who leads, by openraft's word.
+/// The leader according to openraft, if known: its member ID, and its address in the Raft membership as a fallback.
 #[derive(Default)]
 pub(super) struct Redirected {
     node: Option<u64>,
@@ -566,13 +573,13 @@ impl grpc::metadata_server::Metadata for ClientService {
     }
 }
 
-/// One agent's session. Dropped when its connection breaks, and reports that.
+/// One agent's session. The session is dropped when its connection breaks, and then reports the break to the leader's driver.
 struct Session {
     service: ClientService,
     origin: Origin,
     beats: Streaming<grpc::Heartbeat>,
     incarnation: Option<IncarnationId>,
-    /// The addresses that were last sent to the agent.
+    /// The voters' addresses that were last sent to the agent.
     voters: Vec<String>,
     ended: bool,
 }
@@ -592,18 +599,18 @@ impl Session {
             if self.incarnation.replace(incarnation) != Some(incarnation) {
                 self.service.note_level(incarnation, Level(beat.max_level));
             }
-            // Heard is heard, whether or not it is acknowledged.
+            // The heartbeat shows that the agent is alive, whether or not this member acknowledges the heartbeat.
             let _ = self.service.events.send(Event::Heartbeat(incarnation));
             let holds_lease = self.service.holds_lease().await;
             let result = match self.service.elsewhere() {
                 Some(elsewhere) => {
-                    // This is an answer, not a death.
+                    // A redirect ends the session in order, so `drop` must not report a broken session.
                     self.incarnation = None;
                     self.ended = true;
                     grpc::heartbeat_reply::Result::Redirect(elsewhere)
                 }
-                // An agent whose heartbeats are not acknowledged looks for another leader, who would declare it dead
-                // otherwise.
+                // Without the lease, another member may lead. Withhold the acknowledgement, so that the agent searches for
+                // that leader before being declared dead there.
                 None if !holds_lease => continue,
                 None => {
                     let (live, map_version, timeout) = self.service.shared.read(|state| {
@@ -631,7 +638,7 @@ impl Session {
         }
     }
 
-    /// Returns the voters' addresses, or none if the agent has them already.
+    /// Returns the voters' addresses, or an empty list if the agent already has them or the session has ended.
     fn changed_voters(&mut self) -> Vec<String> {
         let voters = self.service.voter_addresses();
         if self.ended || voters == self.voters {

@@ -1,8 +1,9 @@
 //! The sled database that holds the [parts](super::parts), and its directory.
 //!
-//! sled 0.34.7 never removes some of the files that it makes for large values, so a database grows for as long as it is
-//! written. It is therefore replaced from time to time. Each gets a directory of its own, since sled removes files by
-//! their paths, also after it was closed. Only the latest counts, so one that is half removed is never read.
+//! sled 0.34.7 never removes some of the files that it creates for large values, so a database grows for as long as it is
+//! written. The database is therefore replaced from time to time. Each database gets its own directory, because sled removes
+//! files by path, even after the database was closed. Only the latest database is opened, so a half-removed database is
+//! never read.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
@@ -13,20 +14,20 @@ use std::time::{Duration, Instant};
 
 const TREE: &str = "state";
 
-/// Another one for each time the machine has started.
+/// The file with the kernel's boot ID, which changes at each boot.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
-/// A former member on the same files may still be closing them.
+/// How long to wait for the locks on the files, which a former member may still be closing.
 const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 
 /// The file in a database's directory that sled syncs when the database is closed.
 const LOG_FILE: &str = "db";
 
-/// The directories in which a write has failed. This process opens no database there again, since each failure leaks one
-/// and a member on a full disk is restarted repeatedly.
+/// The directories in which a write has failed. This process opens no database there again, because each failure leaks a
+/// database, and a member on a full disk is restarted repeatedly.
 static FAILED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
-/// The current database. As long as one of these lives, no other member is started on the same files.
+/// A handle to the current database. While any handle exists, no other member can start on the same files.
 #[derive(Clone, Debug)]
 pub(super) struct Files(Arc<Directory>);
 
@@ -38,8 +39,10 @@ struct Directory {
     _lock: File,
 }
 
-/// Only one thread at a time may use it, and it has no flusher thread. sled 0.34.7 loads its log buffer without protecting
-/// it (`IoBufs::current_iobuf`), and concurrent flushes can hang every database of the process (spacejam/sled#1357).
+/// An open sled database. Only one thread at a time may use the database, and sled's flusher thread is disabled.
+///
+/// sled 0.34.7 loads its log buffer without protection (`IoBufs::current_iobuf`), and concurrent flushes can hang every
+/// database of the process (spacejam/sled#1357).
 #[derive(Debug)]
 struct Database {
     number: u64,
@@ -88,7 +91,7 @@ impl Drop for Directory {
 }
 
 impl Files {
-    /// Opens the latest database that `directory` has from this start of the machine, or a new one, and removes all others.
+    /// Opens the latest database in `directory` that dates from this boot, or creates a database. Removes all other databases.
     pub(super) fn open(directory: &Path) -> io::Result<Self> {
         fs::create_dir_all(directory)?;
         let lock = File::open(directory)?;
@@ -113,18 +116,18 @@ impl Files {
         })))
     }
 
-    /// The tree for reading, unless a write has failed.
+    /// Returns the tree for reading, or `None` after a write has failed.
     pub(super) fn tree(&self) -> Option<sled::Tree> {
         self.0.current().as_ref().map(|database| database.tree.clone())
     }
 
-    /// Runs `write`, unless one has failed. A failure discards the database, and the member continues without one.
+    /// Runs `write`, unless a write has failed. A failure discards the database, and the member continues without a database.
     pub(super) fn write(&self, write: impl FnOnce(&sled::Tree) -> sled::Result<()>) {
         self.0
             .write(&mut self.0.current(), |database| write(&database.tree));
     }
 
-    /// Replaces the database with an empty one.
+    /// Replaces the database with an empty database.
     pub(super) fn replace(&self) -> io::Result<()> {
         let mut current = self.0.current();
         self.0.write(&mut current, Database::sync);
@@ -203,7 +206,7 @@ impl Names {
         })
     }
 
-    /// Removes the only database. It is renamed first, so that it is never read half removed.
+    /// Removes the only database. Renames its directory first, so that a half-removed database is never read.
     fn discard(&self, number: u64) -> io::Result<()> {
         let discarded = self.directory.join("discarded");
         fs::rename(self.path(number), &discarded)?;
@@ -227,7 +230,7 @@ impl Names {
     }
 }
 
-/// Repeats `attempt` while it may fail for a lock of a former member.
+/// Retries `attempt` for up to `LOCK_PATIENCE` after any error other than damage, since a former member may still hold a lock.
 fn with_patience<T>(attempt: impl Fn() -> io::Result<T>) -> io::Result<T> {
     let began = Instant::now();
     loop {
@@ -240,7 +243,7 @@ fn with_patience<T>(attempt: impl Fn() -> io::Result<T>) -> io::Result<T> {
     }
 }
 
-/// Whether an error says that something is missing or wrong, and not that it cannot be had now.
+/// Whether `error` means that data is missing or corrupt, as opposed to temporarily unavailable.
 pub(super) fn is_damage(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
     matches!(error.kind(), InvalidData | NotFound | UnexpectedEof)
@@ -259,7 +262,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let files = Files::open(directory.path()).unwrap();
         files.tree().unwrap().insert("key", "value").unwrap();
-        // The process ends before it has removed the former one.
+        // Simulate a process that ends before it has removed the former database.
         drop(files.0.names.open(1).unwrap());
         drop(files);
         let files = Files::open(directory.path()).unwrap();
