@@ -1,11 +1,11 @@
 //! The guests of this server: volumes presented as emulated NVMe controllers on vfio-user sockets.
 //!
-//! An attachment is persisted in the data directory ([`persisted_guests`]) until it is detached. After an agent
-//! restart, its socket returns as soon as this node presents the volume. A virtual machine monitor cannot reconnect a
-//! running guest's controller, so the guest has to be restarted too. `weft adapter` serves guests that outlive the agent.
+//! An attachment is persisted in the data directory ([`persisted_guests`]) until it is detached. After an agent restart, the
+//! guest's socket returns as soon as this node presents the volume. A virtual machine monitor cannot reconnect a running
+//! guest's controller, so the guest has to be restarted too. `weft adapter` serves guests that outlive the agent.
 //!
-//! A guest's host NQN derives from the volume, so a node has at most one guest per volume. Its host ID, by which
-//! reservations know it, also derives from the node.
+//! A guest's host NQN derives from the volume, so a node has at most one guest per volume. The guest's host ID, which
+//! identifies the guest in reservations, derives from both the volume and the node.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -39,7 +39,7 @@ const PRESENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between attempts to bind the socket of a restored attachment.
 const LISTEN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A volume's UUID. Unlike its name, it never changes and is never reused.
+/// A volume's UUID. Unlike the volume's name, the UUID never changes and is never reused.
 type VolumeUuid = [u8; 16];
 
 struct Guest {
@@ -202,7 +202,8 @@ impl Guests {
         Ok(())
     }
 
-    /// Checks that no other volume's guest has `path`. After a restart its socket is stale until that volume is presented.
+    /// Checks that no other volume's guest has `path`. Binding would not detect that: after a restart, such a guest's socket
+    /// is stale until its volume is presented.
     async fn check_path_is_free(&self, volume: VolumeUuid, path: &Path) -> anyhow::Result<()> {
         let others = |guests: &BTreeMap<VolumeUuid, Guest>| {
             let others = guests.iter().filter(|(uuid, _)| **uuid != volume);
@@ -260,8 +261,10 @@ impl Guests {
         Ok(was_attached)
     }
 
-    /// Waits until this node's map has the name `volume`, if the guest at `path` may be that volume's under a former
-    /// name. The client reads the leader's map, which may be ahead.
+    /// If a guest is attached at `path`, waits until this node's map has the name `volume`.
+    ///
+    /// The guest may be listed under the volume's former name, because the client reads the leader's map, which may be ahead
+    /// of this node's map.
     async fn wait_for_rename(&self, volume: &str, path: &Path) {
         if self
             .guests
@@ -277,7 +280,7 @@ impl Guests {
         }
     }
 
-    /// Applies the latest map: stops the guests of deleted volumes, and takes over the names of renamed ones. Returns
+    /// Applies the latest map: stops the guests of deleted volumes, and updates the names of renamed volumes. Returns
     /// whether the attachments have to be persisted.
     pub(crate) fn follow_map(&self) -> bool {
         let map = self.presented.map.borrow();
@@ -420,8 +423,8 @@ impl PlacedAttachment {
     }
 }
 
-/// Binds a socket at `path`, retrying until that succeeds. After a reboot, its directory may be created later than the
-/// agent starts.
+/// Binds a socket at `path`, retrying until that succeeds. After a reboot, the socket's directory may be created only after
+/// the agent has started.
 async fn listen_with_retry(
     path: &Path,
     config: &GuestsConfig,

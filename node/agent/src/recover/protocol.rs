@@ -1,4 +1,4 @@
-//! The steps of a recovery, as the command and the agents exchange them. Both must be of the same release.
+//! The requests and replies that `weft recover` exchanges with the agents. Command and agents must be of the same release.
 
 use std::ops::Range;
 
@@ -12,10 +12,10 @@ use weft_state::recovery::{Catalog, CatalogDrive, CatalogNode};
 use weft_state::secrets::SecretSet;
 use weft_state::security::PublicKey;
 
-/// The most that one step scans. A step must not cut through a chunk.
+/// The most MiB that one `Scan` step covers. The range of a step must not cut through a chunk.
 pub(crate) const SCAN_MIB_MAX: u32 = ChunkSize::MAX.mib();
 
-/// One step. Those before [`Step::Stop`] change nothing.
+/// One request to an agent. The steps that are listed before [`Step::Stop`] change nothing.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Step {
     /// Returns an [`AgentReport`].
@@ -28,63 +28,63 @@ pub(crate) enum Step {
     },
     /// Returns the chunks in a part of a drive.
     Scan { drive: DriveUuid, mib: Range<u32> },
-    /// Returns whether the medium still has these logical blocks, and their bytes.
+    /// Reads logical blocks. Returns `true` with the data, or `false` after an unrecovered read error.
     Read {
         drive: DriveUuid,
         start: u64,
         count: u64,
     },
-    /// Takes the agent out of service. Returns whether it was serving.
+    /// Takes the agent out of service. Returns whether the agent was serving, and so may have written to drives since the survey.
     Stop,
     /// Moves the agent's metadata aside, and stamps its drives with the new generation.
     Prepare {
         cluster: Box<Cluster>,
         ids: Vec<(DriveUuid, DriveId)>,
     },
-    /// Begins the new generation's Raft group.
+    /// Creates the new generation's Raft group.
     Begin {
         cluster: Box<Cluster>,
-        /// The first administrator, if the generation is secure. The reply is the trust list then.
+        /// The first administrator's name and key, if the new generation is secure. The reply is then the trust list.
         administrator: Option<(String, PublicKey)>,
     },
-    /// Puts the agent that began it into service.
+    /// Puts the agent that performed `Begin` into service.
     Start,
 }
 
-/// How far an agent is in a recovery.
+/// An agent's stage in a recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Progress {
     Running,
     Stopped,
-    /// It can join this generation.
+    /// The agent is ready to join the cluster generation with this number.
     Prepared(u64),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct AgentReport {
     pub(crate) version: String,
-    /// As configured, without an ID.
+    /// The node as the agent's configuration describes it. The node ID is 0.
     pub(crate) node: CatalogNode,
     pub(crate) progress: Progress,
-    /// Its cluster has a leader and is not outdated. No drives are listed then.
+    /// The agent's cluster has a leader and is not outdated. `drives` is then empty.
     pub(crate) is_working: bool,
-    /// Whether it has a certificate.
+    /// Whether the agent has a trust list, as the agents of a secure cluster do.
     pub(crate) is_secure: bool,
-    /// Its time, in seconds since 1970.
+    /// The agent's time of day, in seconds since 1970.
     #[serde(default)]
     pub(crate) clock: u64,
-    /// The last map that it knows.
+    /// The latest cluster map that the agent knows.
     pub(crate) hint: Option<ClusterMap>,
     pub(crate) drives: Vec<DriveReport>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct DriveReport {
-    /// Its path, or the address of its target.
+    /// The drive's path, or the address of its external target.
     pub(crate) location: String,
-    /// The name that it would get as a new drive.
+    /// The name that the drive would get if it were added as a new drive.
     pub(crate) name: String,
-    /// Its label, or why it has none.
+    /// The drive's label, or the reason why the drive has no usable label.
     pub(crate) label: Result<LabelReport, String>,
 }
 
@@ -100,7 +100,7 @@ pub(crate) struct LabelReport {
     pub(crate) area_mib: Range<u32>,
     pub(crate) generation: u64,
     pub(crate) catalog: Option<Catalog>,
-    /// Its scan set, if that is of the last generation that has written to it.
+    /// The drive's scan set. `None` unless the set belongs to the last generation that has written to the drive.
     pub(crate) scan_set: Option<ScanSet>,
     pub(crate) block_bytes: u32,
     pub(crate) blocks: u64,
