@@ -1,4 +1,4 @@
-//! A `weft adapter` as a process beside local agents.
+//! Runs `weft adapter` as a child process beside the agents of a local cluster.
 
 use std::fs::OpenOptions;
 use std::io::{PipeReader, PipeWriter};
@@ -10,18 +10,18 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::Agents;
 
-/// It ends, with its successors, when this is dropped.
+/// An adapter process. Dropping this value kills the process, or its successor after an upgrade.
 pub struct Adapter {
-    /// The program that [`Self::start`] runs.
+    /// The binary that [`Self::start`] runs.
     pub program: PathBuf,
     name: String,
     /// Further options of `weft adapter`.
     options: Vec<String>,
     directory: PathBuf,
-    /// Its standard input.
+    /// The pipe to the adapter's standard input. The adapter exits when the pipe closes.
     input: (PipeReader, PipeWriter),
     child: Option<Child>,
-    /// The process that serves, which after an upgrade is a descendant of the child.
+    /// The process that serves the guests. After an upgrade, that is a descendant of `child`.
     process: Option<Pid>,
 }
 
@@ -29,15 +29,15 @@ impl Adapter {
     /// Starts an adapter with its files in the directory `name` under `folder`.
     ///
     /// # Errors
-    /// It does not start.
+    /// The adapter does not start.
     pub fn new(agents: &Agents, program: &Path, folder: &Path, name: &str) -> anyhow::Result<Self> {
         Self::with_options(agents, program, folder, name, &[])
     }
 
-    /// Does [`Self::new`] with further options of `weft adapter`.
+    /// Like [`Self::new`], with further options of `weft adapter`.
     ///
     /// # Errors
-    /// It does not start.
+    /// The adapter does not start.
     pub fn with_options(
         agents: &Agents,
         program: &Path,
@@ -60,16 +60,16 @@ impl Adapter {
         Ok(adapter)
     }
 
-    /// Returns the path of one of its files: `control`, `log`, `data`, or a guest's socket.
+    /// Returns the path of one of the adapter's files: `control`, `log`, `data`, or a guest's socket.
     #[must_use]
     pub fn path(&self, name: &str) -> String {
         self.directory.join(name).display().to_string()
     }
 
-    /// Starts its process, and waits until that responds.
+    /// Starts the adapter's process, and waits until the adapter responds.
     ///
     /// # Errors
-    /// It does not.
+    /// The process cannot be started, or does not respond in time.
     pub fn start(&mut self, agents: &Agents) -> anyhow::Result<()> {
         let mut command = Command::new(&self.program);
         command.args(["adapter", "--exit-with-stdin", "--name", &self.name]);
@@ -103,15 +103,16 @@ impl Adapter {
         agents.weft_json(&[arguments, &["--adapter-socket", &self.path("control")]].concat())
     }
 
-    /// Returns `weft adapter status`.
+    /// Returns the JSON output of `weft adapter status`.
     ///
     /// # Errors
-    /// It does not respond.
+    /// The adapter does not respond.
     pub fn status(&self, agents: &Agents) -> anyhow::Result<serde_json::Value> {
         self.run(agents, &["adapter", "status"])
     }
 
-    /// Attaches a volume with `protocol`, `--vfio-user` or `--vhost-user`, as on the server of an agent. Returns the socket.
+    /// Attaches a volume, as if the adapter ran on the server of the agent with index `agent`. `protocol` is `--vfio-user`
+    /// or `--vhost-user`. Returns the path of the guest's socket.
     ///
     /// # Errors
     /// The command has failed.
@@ -150,17 +151,17 @@ impl Adapter {
     /// Runs `weft adapter upgrade`.
     ///
     /// # Errors
-    /// The guests have stayed with the running process.
+    /// The upgrade has failed, and the running process still serves the guests.
     pub fn upgrade(&mut self, agents: &Agents) -> anyhow::Result<()> {
         let process = self.run(agents, &["adapter", "upgrade"])?["process"].as_i64();
         self.process = process.and_then(|process| Pid::from_raw(process as i32));
         Ok(())
     }
 
-    /// Sends a signal to the process that serves.
+    /// Sends a signal to the process that serves the guests.
     ///
     /// # Errors
-    /// It does not run.
+    /// The adapter is not running.
     pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
         Ok(kill_process(
             self.process.context("the adapter does not run")?,
@@ -168,10 +169,10 @@ impl Adapter {
         )?)
     }
 
-    /// SIGKILL, and waits until its sockets are closed.
+    /// Kills the adapter with SIGKILL, and waits until the process has released its data directory and closed its sockets.
     ///
     /// # Errors
-    /// It does not run.
+    /// The adapter is not running, or does not end in time.
     pub fn kill(&mut self, agents: &Agents) -> anyhow::Result<()> {
         self.signal(Signal::KILL)?;
         self.process = None;
