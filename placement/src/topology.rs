@@ -1,4 +1,4 @@
-//! The drives as they are at one moment: what placement is told.
+//! The input of placement: the drives, their failure domains and their free space at one moment.
 
 use std::collections::BTreeMap;
 
@@ -6,24 +6,24 @@ use serde::{Deserialize, Serialize};
 use weft_proto::band::{ChunkSize, DriveClass};
 use weft_proto::id::{DriveId, NodeId};
 
-/// Where a drive fails together with others.
+/// The node or external target that a drive belongs to. All drives of one home can fail together.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Home {
     /// An agent's server.
     Node(NodeId),
-    /// A third-party box, by name: a domain of its own at the level of nodes.
+    /// An external target, by name. At the node level, each external target is a failure domain of its own.
     Box(String),
 }
 
-/// At which level the chunks of a band must not share a failure domain.
+/// The level at which the chunks of a band must not share a failure domain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DomainLevel {
-    /// Distinct drives, spread over nodes as evenly as they go: for clusters with few nodes.
+    /// Distinct drives, spread over the nodes as evenly as possible. For clusters with few nodes.
     Drive,
-    /// Distinct nodes or boxes: the default.
+    /// Distinct nodes or external targets. The default.
     Node,
-    /// Distinct racks; a node or box without one is a rack of its own.
+    /// Distinct racks. A node or external target without a rack counts as a rack of its own.
     Rack,
 }
 
@@ -37,34 +37,34 @@ impl std::fmt::Display for DomainLevel {
     }
 }
 
-/// A failure domain: what fails as one.
+/// A failure domain: a set of drives that can fail together.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Domain {
     /// One drive.
     Drive(DriveId),
-    /// One node or box, with all its drives.
+    /// One node or external target, with all its drives.
     Home(Home),
-    /// One rack, with all its nodes and boxes.
+    /// One rack, with all its nodes and external targets.
     Rack(String),
 }
 
 /// Chunks that a drive can still take, by size. Each size is counted as if only that size were allocated.
 ///
-/// Fragmentation is the allocator's secret: what counts is not the MiB free, but the chunks that fit into them.
+/// Placement does not see the allocator's fragmentation, so free space is given as the chunks that fit, not as free MiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct FreeChunks {
-    /// Of 1 MiB.
+    /// Free chunks of 1 MiB.
     pub mib1: u64,
-    /// Of 8 MiB.
+    /// Free chunks of 8 MiB.
     pub mib8: u64,
-    /// Of 64 MiB.
+    /// Free chunks of 64 MiB.
     pub mib64: u64,
-    /// Of 1 GiB.
+    /// Free chunks of 1 GiB.
     pub gib1: u64,
 }
 
 impl FreeChunks {
-    /// Of free space in one piece.
+    /// Returns the chunks that fit into `free_mib` of contiguous free space.
     #[must_use]
     pub fn unfragmented(free_mib: u64) -> Self {
         Self {
@@ -75,7 +75,7 @@ impl FreeChunks {
         }
     }
 
-    /// Of one size.
+    /// Returns the number of free chunks of `size`.
     #[must_use]
     pub fn of(self, size: ChunkSize) -> u64 {
         match size {
@@ -90,28 +90,28 @@ impl FreeChunks {
 /// A drive as placement sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drive {
-    /// Which.
+    /// The drive's ID.
     pub id: DriveId,
-    /// Its node or box.
+    /// The drive's node or external target.
     pub home: Home,
-    /// The rack of its home, if the operator named one.
+    /// The rack of the drive's home, if the operator has named a rack.
     pub rack: Option<String>,
-    /// Its class.
+    /// The drive's media class.
     pub class: DriveClass,
-    /// What is neither taken nor in quarantine.
+    /// The chunks that are neither allocated nor in quarantine.
     pub free_chunks: FreeChunks,
-    /// Whether bands may be granted on it: online, and its home is up.
+    /// Whether bands may be granted on the drive: the drive is online, and its home is up.
     pub in_service: bool,
-    /// Whether the incarnation that asks is registered with it.
+    /// Whether the incarnation that requests the bands is registered on the drive.
     pub registered: bool,
-    /// Registrations that it holds.
+    /// The number of registrations that the drive holds.
     pub registrants: u32,
-    /// Registrations that it takes.
+    /// The most registrations that the drive accepts.
     pub registrants_max: u32,
 }
 
 impl Drive {
-    /// The failure domain it belongs to at `level`.
+    /// Returns the drive's failure domain at `level`.
     #[must_use]
     pub fn domain(&self, level: DomainLevel) -> Domain {
         match (level, &self.rack) {
@@ -129,7 +129,7 @@ pub struct Topology {
 }
 
 impl Topology {
-    /// The order of `drives` does not matter. Of two with the same id the later one counts.
+    /// Returns the topology of `drives`, whose order does not matter. If two drives have the same ID, the later drive is kept.
     #[must_use]
     pub fn new(drives: impl IntoIterator<Item = Drive>) -> Self {
         Self {
@@ -137,13 +137,13 @@ impl Topology {
         }
     }
 
-    /// One drive.
+    /// Returns the drive with this ID.
     #[must_use]
     pub fn drive(&self, id: DriveId) -> Option<&Drive> {
         self.drives.get(&id)
     }
 
-    /// All of them, by id.
+    /// Returns all drives, ordered by ID.
     pub fn drives(&self) -> impl Iterator<Item = &Drive> {
         self.drives.values()
     }
