@@ -7,19 +7,19 @@
 /// A deliberate bug. Each variant describes the wrong behaviour that it causes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// A write is acknowledged when all shards of its stripe but one are durable.
+    /// A write is acknowledged while one shard of its stripe is not yet durable.
     AcknowledgeBeforeDurable,
     /// A shard that a drive refused counts as written.
     AcknowledgeDespiteError,
     /// Reads and writes complete without a lease.
     AnswerWithoutLease,
-    /// The owner assumes that its lease lasts four times as long as it does.
+    /// The owner assumes four times the real duration of its lease.
     LeaseTooLong,
     /// Recovery drops the last stripe above the closed-stripe watermark, although the stripe is complete.
     DropLastStripe,
     /// Data that was read is not compared with its checksum.
     ForgetChecksum,
-    /// A sealed band is freed although the page map refers to it.
+    /// A sealed band is freed although the page map still refers to the band.
     FreeBandTooEarly,
     /// A chunk with a write of unknown outcome is not recorded as in doubt.
     ForgetUnsettled,
@@ -27,7 +27,7 @@ pub enum Bug {
     ClosedThroughTooHigh,
     /// A copy that compaction made replaces a newer version of its block.
     CopyWinsOverNewer,
-    /// A lower sequence replaces a higher one in the page map.
+    /// A lower sequence replaces a higher sequence in the page map.
     LowerSequenceWins,
     /// TRIM is kept in memory only.
     TrimInMemoryOnly,
@@ -53,7 +53,7 @@ pub enum Bug {
     PreemptChangesNothing,
     /// Writes are not checked against the reservations.
     WritesUnchecked,
-    /// Preempt and Abort reports that no host has the key while the writes of the host that had it are still in execution.
+    /// Preempt and Abort reports that no host has the key, while writes of the key's former holder are still in execution.
     ConflictRunsAhead,
     /// The commands that a host sent before a silence are executed, however long the silence was.
     ForgiveSilence,
@@ -67,11 +67,11 @@ pub enum Bug {
     InstallDespiteError,
     /// A shard is rebuilt from shards whose payload was not compared with its checksum.
     RebuildUnproven,
-    /// A replaced chunk becomes free while the last writes to it are in flight.
+    /// A replaced chunk becomes free while the last writes to the chunk are in flight.
     ReplacedChunkIsFree,
-    /// The chunk of an aborted rebuild attempt becomes free while writes to it are in flight.
+    /// The chunk of an aborted rebuild attempt becomes free while writes to the chunk are in flight.
     GivenUpChunkIsFree,
-    /// Routing treats a command of unknown outcome as one that was never submitted.
+    /// Routing treats a command of unknown outcome as if the command had never been submitted.
     UnknownAsNotReady,
     /// A chunk leaves quarantine without the proof that writes of unknown outcome have ended.
     ReleaseWithoutProof,
@@ -101,17 +101,17 @@ pub enum Bug {
     AbortSkipsOtherThreads,
     /// Chunks leave quarantine when only one data thread has proved that its writes have ended.
     ReleaseSkipsOtherThreads,
-    /// De-duplication shares a block because its fingerprint matches, without comparing the contents.
+    /// De-duplication shares a block because the fingerprints match, without comparing the contents.
     ShareWithoutComparing,
     /// A volume moves to a new snapshot of the store without copying back the blocks that have changed there.
     AdoptWithoutCopying,
-    /// A store takes blocks as soon as it is promised enough parity, before its bands have that parity.
+    /// A store accepts blocks as soon as its promised parity is sufficient, before the store's bands have that parity.
     StorePromiseCounts,
     /// The verdict on a volume leaves out the volume's store.
     VerdictForgetsStore,
     /// The verdict on a clone leaves out the clone's base.
     VerdictForgetsBase,
-    /// Bands in a former pool are no gap, so that a move ends before its data has moved.
+    /// Bands in a former pool do not count as a protection gap, so that a move ends before the data has moved.
     MoveEndsEarly,
     /// A command that lowers another volume's protection is applied without consent.
     LowerUnasked,
@@ -119,7 +119,7 @@ pub enum Bug {
     SurrenderBeforeStop,
     /// A successor that surrenders while it recovers a dead owner's epoch waives the fence of that owner.
     SurrenderWaivesFence,
-    /// An owner confirms that a host has lost its access, while a write of that host is under way.
+    /// An owner confirms that a host has lost its access, while a write of that host is in flight.
     WithdrawalDoesNotDrain,
 }
 

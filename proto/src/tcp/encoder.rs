@@ -1,7 +1,8 @@
-//! From PDUs to bytes: headers are gathered in one buffer, data stays where it lies.
+//! Encodes NVMe/TCP PDUs. Headers are gathered in one buffer, and long data is sent from its own buffers without a copy.
 //!
-//! An [`Encoder`] knows what was negotiated and appends PDUs to a [`TransmitQueue`]; the owner of the socket writes
-//! the queue with vectored writes and advances it. A turn that queues many PDUs costs one system call.
+//! An [`Encoder`] holds the negotiated parameters, and appends PDUs to a [`TransmitQueue`]. The owner of the socket sends
+//! the queue with vectored writes, and advances the queue. So an event-loop iteration that queues many PDUs costs one system
+//! call.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -16,57 +17,56 @@ use super::header::{
 };
 use super::{DIGEST_BYTES, Digests, TermReason, crc32c, crc32c_scattered};
 
-/// Data up to this many bytes is copied beside its header instead of taking a slice of its own in the vectored
-/// write. A guess: copying this much costs less than the bookkeeping of a slice.
+/// Data up to this many bytes is copied behind its header, instead of taking a separate slice of the vectored write.
+/// Guessed: copying this much costs less than the bookkeeping of a slice.
 const COPY_BYTES_MAX: usize = 256;
 
-/// Where data begins at the latest (PDO): a header and its digest are shorter than the coarsest alignment.
+/// The largest offset of a PDU's data (PDO). A header and its digest are shorter than the coarsest alignment.
 const PDO_MAX: usize = (PDA_MAX as usize + 1) * 4;
 
-/// Most slices of one vectored write. Linux takes 1024; beyond some tens nothing is gained.
+/// The most slices of one vectored write. Linux accepts 1024, but more than a few tens gain nothing.
 const SLICES_MAX: usize = 256;
 
-/// What one vectored write takes. Places that are not used are not cleared: to do so costs more than anything else in
-/// sending a lone command.
+/// The slices of one vectored write. Unused entries stay uninitialised, because clearing them would be the greatest cost of
+/// sending a single command.
 pub type Slices<'a> = ArrayVec<IoSlice<'a>, SLICES_MAX>;
 
-/// Memory for headers and short data that an empty queue keeps. Guessed: a deep queue's answers fit, and a hundred idle
-/// connections do not add up to much.
+/// The capacity for headers and short data that an empty queue keeps. Guessed: the completions of a deep queue fit, and a
+/// hundred idle connections do not add up to much.
 const KEPT_BYTES: usize = 256 << 10;
 
-/// Bytes that wait for the socket, in order. Owned by whoever writes it.
+/// The bytes that wait to be written to a socket, in order. The code that writes the socket owns the queue.
 ///
-/// Headers and short data are copied into memory that is used over and over: a PDU costs no allocation and no reference
-/// count but that of its data.
+/// Headers and short data are copied into a reused buffer. So a PDU costs no allocation, and only its data has a reference count.
 #[derive(Debug, Default)]
 pub struct TransmitQueue {
-    /// What was copied, in order; what comes before `written` has been written.
+    /// The headers and short data, in order. The bytes before the offset `written` have been written to the socket.
     copied: Vec<u8>,
     written: usize,
     segments: VecDeque<Segment>,
-    /// Copied bytes that follow the last segment.
+    /// The number of copied bytes that follow the last segment.
     tail: usize,
     bytes: usize,
     pdus: usize,
 }
 
-/// Data that is not copied, and what goes before it.
+/// A buffer that is sent without a copy, and the length of the copied bytes that precede the buffer.
 #[derive(Debug)]
 struct Segment {
-    /// Copied bytes since the segment before.
+    /// The number of copied bytes between the previous segment and `data`.
     copied: usize,
     /// Never empty.
     data: Bytes,
 }
 
 impl TransmitQueue {
-    /// An empty queue.
+    /// Returns an empty queue.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Bytes not yet written.
+    /// Returns the number of bytes that have not been written yet.
     #[must_use]
     pub fn len(&self) -> usize {
         self.bytes
@@ -78,13 +78,13 @@ impl TransmitQueue {
         self.bytes == 0
     }
 
-    /// Returns the number of PDUs that were added since it was last empty.
+    /// Returns the number of PDUs that were added since the queue was last empty.
     #[must_use]
     pub fn pdus(&self) -> usize {
         self.pdus
     }
 
-    /// Adds to `slices` what is to be written next, as much as they take.
+    /// Appends the unwritten bytes to `slices`, in order, until `slices` is full.
     pub fn fill<'a>(&'a self, slices: &mut Slices<'a>) {
         for piece in self.pieces() {
             for piece in piece {
@@ -95,13 +95,13 @@ impl TransmitQueue {
         }
     }
 
-    /// Returns all that is to be written.
+    /// Returns all unwritten bytes, in order.
     pub fn slices(&self) -> impl Iterator<Item = IoSlice<'_>> {
         let pieces = self.pieces().flatten();
         pieces.filter(|piece| !piece.is_empty()).map(IoSlice::new)
     }
 
-    /// Returns the data of each segment, behind the copied bytes that precede it.
+    /// Returns for each segment the copied bytes that precede the segment, and then its data. The last pair is the copied tail.
     #[inline]
     fn pieces(&self) -> impl Iterator<Item = [&[u8]; 2]> {
         let mut copied = &self.copied[self.written..];
@@ -116,10 +116,10 @@ impl TransmitQueue {
         })
     }
 
-    /// Forgets the first `bytes`, which have been written.
+    /// Removes the first `bytes` bytes, which the caller has written.
     ///
     /// # Panics
-    /// If the queue holds fewer: the caller counts wrong.
+    /// If the queue holds fewer than `bytes` bytes.
     pub fn advance(&mut self, mut bytes: usize) {
         assert!(bytes <= self.bytes, "more written than queued");
         self.bytes -= bytes;
@@ -147,7 +147,7 @@ impl TransmitQueue {
 
     #[inline]
     fn push_copied(&mut self, bytes: &[u8]) {
-        // A peer that never takes all of it must not make this grow for ever.
+        // Drop the written prefix. If a slow peer never lets the queue become empty, `copied` would otherwise grow without bound.
         if self.written > KEPT_BYTES && self.written * 2 > self.copied.len() {
             self.copied.drain(..self.written);
             self.written = 0;
@@ -157,7 +157,7 @@ impl TransmitQueue {
         self.copied.extend_from_slice(bytes);
     }
 
-    /// The last bytes that were copied.
+    /// Returns the last `bytes` bytes that were copied.
     fn last_copied(&self, bytes: usize) -> &[u8] {
         &self.copied[self.copied.len() - bytes..]
     }
@@ -176,15 +176,15 @@ impl TransmitQueue {
     }
 }
 
-/// Scattered data that is given away with its PDU: a `Vec`, an array, whatever owns its pieces.
+/// The data of a PDU as a list of buffers, which the encoder takes over: a `Vec`, an array, or any other type that owns them.
 pub trait Scattered: AsRef<[Bytes]> + IntoIterator<Item = Bytes> {}
 
 impl<T: AsRef<[Bytes]> + IntoIterator<Item = Bytes>> Scattered for T {}
 
-/// Encodes the PDUs of one connection. Plain data: copy it where it is needed.
+/// Encodes the PDUs of one connection. An encoder holds only the negotiated parameters, so it can be copied freely.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Encoder {
-    /// Digests negotiated. Both are off until ICReq and ICResp have been exchanged.
+    /// The negotiated digests. Both are off until ICReq and ICResp have been exchanged.
     pub digests: Digests,
     /// The alignment that the receiver announced (CPDA for a host's encoder, HPDA for a controller's), in
     /// zero-based dwords, at most [`super::header::PDA_MAX`].
@@ -192,39 +192,39 @@ pub struct Encoder {
 }
 
 impl Encoder {
-    /// Initialize Connection Request.
+    /// Queues an Initialize Connection Request.
     pub fn ic_req(self, queue: &mut TransmitQueue, request: &IcReq) {
         self.header_only(queue, PduType::IC_REQ, request);
     }
 
-    /// Initialize Connection Response.
+    /// Queues an Initialize Connection Response.
     pub fn ic_resp(self, queue: &mut TransmitQueue, response: &IcResp) {
         self.header_only(queue, PduType::IC_RESP, response);
     }
 
-    /// A host's Terminate Connection Request; `offending` is the header of the PDU in error.
+    /// Queues a host's Terminate Connection Request. `offending` is the header of the PDU in error.
     pub fn h2c_term_req(self, queue: &mut TransmitQueue, reason: TermReason, offending: &[u8]) {
         self.term_req(queue, PduType::H2C_TERM_REQ, reason, offending);
     }
 
-    /// A controller's Terminate Connection Request; `offending` is the header of the PDU in error.
+    /// Queues a controller's Terminate Connection Request. `offending` is the header of the PDU in error.
     pub fn c2h_term_req(self, queue: &mut TransmitQueue, reason: TermReason, offending: &[u8]) {
         self.term_req(queue, PduType::C2H_TERM_REQ, reason, offending);
     }
 
-    /// A command capsule with its in-capsule data, if any.
+    /// Queues a command capsule with its in-capsule data, if any.
     pub fn capsule_cmd(self, queue: &mut TransmitQueue, sqe: &[u8; 64], data: impl Scattered) {
         let bytes = data_len(data.as_ref());
         self.pdu(queue, PduType::CAPSULE_CMD, PduFlags::default(), sqe, bytes, data);
     }
 
-    /// A response capsule.
+    /// Queues a response capsule.
     #[inline]
     pub fn capsule_resp(self, queue: &mut TransmitQueue, cqe: &[u8; 16]) {
         self.header_only(queue, PduType::CAPSULE_RESP, cqe);
     }
 
-    /// H2CData: `data` at `datao`, in answer to the R2T with `ttag`; `last` of that R2T or not.
+    /// Queues an `H2CData` PDU for the R2T that has the tag `ttag`. `last` marks the last PDU for that R2T.
     pub fn h2c_data(
         self,
         queue: &mut TransmitQueue,
@@ -237,8 +237,8 @@ impl Encoder {
         self.data_pdu(queue, PduType::H2C_DATA, flags, at, ttag, data);
     }
 
-    /// C2HData: `data` at `datao`; `last` of the command or not, and whether that completes the command
-    /// with success and without a response capsule.
+    /// Queues a `C2HData` PDU. `last` marks the command's last data PDU. With `success`, the PDU also completes the command
+    /// successfully, and no response capsule follows.
     pub fn c2h_data(
         self,
         queue: &mut TransmitQueue,
@@ -253,7 +253,7 @@ impl Encoder {
         self.data_pdu(queue, PduType::C2H_DATA, flags, at, 0, data);
     }
 
-    /// Ready to Transfer.
+    /// Queues a Ready to Transfer PDU.
     pub fn r2t(self, queue: &mut TransmitQueue, r2t: &R2T) {
         self.header_only(queue, PduType::R2T, r2t);
     }
@@ -301,8 +301,8 @@ impl Encoder {
         queue.push_copied(offending);
     }
 
-    /// `specific` is the header after the common one, of a length that the compiler knows; `data` is of so many
-    /// `bytes`.
+    /// Queues a PDU with its digests and padding. `specific` is the PDU-specific header, whose length is known at compile
+    /// time. `bytes` is the length of `data`.
     fn pdu<H: IntoBytes + Immutable + Unaligned + Copy>(
         self,
         queue: &mut TransmitQueue,
@@ -357,7 +357,7 @@ impl Encoder {
     }
 }
 
-/// A whole header, as it is sent: in one piece, of a length that the compiler knows.
+/// A whole header as it is sent: contiguous, and with a length that is known at compile time.
 #[derive(IntoBytes, Immutable, Unaligned)]
 #[repr(C)]
 struct Head<H> {
@@ -365,7 +365,7 @@ struct Head<H> {
     specific: H,
 }
 
-/// Whose data a data PDU carries and where it belongs.
+/// The command that a data PDU belongs to, and the PDU's offset in that command's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DataAt {
     /// CID of the command (CCCID).

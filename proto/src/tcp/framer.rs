@@ -293,9 +293,11 @@ impl<D: Direction> Framer<D> {
         self.limits = limits;
     }
 
-    /// Returns the buffer to append received bytes to. It has room for `bytes` more, or for at least a quarter of that if
-    /// slices of earlier data still occupy the rest. It also has room for the rest of a PDU whose length is known, so that a
-    /// long PDU is not moved again for each read.
+    /// Returns the buffer to append received bytes to.
+    ///
+    /// The buffer has room for `bytes` more, or for at least a quarter of that if slices of earlier data still occupy the
+    /// rest. The buffer also has room for the rest of a PDU whose length is known, so that a long PDU is not moved again for
+    /// each read.
     pub fn buffer(&mut self, bytes: usize) -> &mut BytesMut {
         let rest = match self.peek() {
             Some(common) => self
@@ -368,7 +370,7 @@ impl<D: Direction> Framer<D> {
         self.received.is_empty()
     }
 
-    /// Returns the buffer to the shared pool if it is empty. Call this when the socket has nothing to receive.
+    /// Returns an empty buffer to the shared pool. Call this when the socket has nothing to receive.
     pub fn rest(&mut self) {
         if self.received.is_empty() {
             self.move_to(BytesMut::new(), false);
@@ -561,8 +563,8 @@ impl<D: Direction> Framer<D> {
     }
 }
 
-/// The layout of the PDU being received, in bytes from its start. It has been validated: the data, which ends at
-/// `data_start + data_len`, and any data digest together end at `plen`.
+/// The validated layout of the PDU being received, in bytes from the PDU's start. The data ends at `data_start + data_len`.
+/// Any data digest follows, and the PDU ends at `plen`.
 #[derive(Debug)]
 struct Frame {
     /// The length of the header and the header digest.
