@@ -119,7 +119,7 @@ pub struct Drive(Rc<Inner>);
 
 struct Inner {
     shared: Arc<Shared>,
-    /// The file as operations hold it. The `Rc` lets them count their references without atomic instructions.
+    /// The file handle that operations hold. With an `Rc`, they count their references without atomic instructions.
     file: Rc<dyn AsFd>,
     port: Rc<Port>,
 }
@@ -152,7 +152,7 @@ impl Drive {
         Self::open_within(path, options, None).await
     }
 
-    /// Like [`Drive::open`]. If `directories` are given, it opens only a block device, or a file that lies under one of the
+    /// Like [`Drive::open`]. If `directories` are given, opens only a block device, or a file that lies under one of the
     /// directories and has no other hard link.
     ///
     /// # Errors
@@ -165,7 +165,7 @@ impl Drive {
         Self::open_for(Access::Exclusive, path, options, directories).await
     }
 
-    /// Opens the device at `path` for reading only. It takes no lock, so it disturbs no other user of the device.
+    /// Opens the device at `path` for reading only. Takes no lock, so other users of the device are not disturbed.
     ///
     /// # Errors
     /// [`DriveError`].
@@ -235,7 +235,7 @@ impl Drive {
         &self.0.shared.path
     }
 
-    /// Returns which file or device the drive is, whatever its path leads to now.
+    /// Returns the identity of the file or device that was opened, even if the path now leads elsewhere.
     #[doc(hidden)]
     #[must_use]
     pub fn identity(&self) -> names::Identity {
@@ -278,13 +278,13 @@ impl Drive {
         self.0.port.drained().await;
     }
 
-    /// Returns the signal that reports writes to the drive's data area. It supports one waiter.
+    /// Returns the signal that reports writes to the drive's data area. The signal supports one waiter.
     #[must_use]
     pub fn write_signal(&self) -> Arc<WriteSignal> {
         Arc::clone(&self.0.shared.writes)
     }
 
-    /// Adopts the present size of the file or device if it has grown. Returns whether it has grown.
+    /// Adopts the present size of the file or device if that size is larger. Returns whether the drive has grown.
     pub fn refresh_size(&self) -> bool {
         let info = self.info();
         let blocks = self.0.present_bytes().unwrap_or(0) / u64::from(info.block_bytes);
@@ -292,7 +292,7 @@ impl Drive {
         blocks > info.blocks
     }
 
-    /// Returns why this process cannot use io_uring, if it cannot.
+    /// Returns why this process cannot use io_uring, or `None` if io_uring works.
     #[doc(hidden)]
     #[must_use]
     pub fn io_uring_error() -> Option<std::io::Error> {
@@ -326,7 +326,7 @@ impl Inner {
         })
     }
 
-    /// Marks the drive as gone if its file was deleted, or if it has shrunk.
+    /// Marks the drive as gone if its file was deleted, or if the file or device has shrunk.
     fn check_presence(&self) {
         let is_unlinked = || self.cached_status().is_some_and(|status| status.stx_nlink == 0);
         if self.shared.kind == DriveKind::File && is_unlinked() {
@@ -386,7 +386,7 @@ impl Inner {
         self.submit(offset, action, Asked::Write { durable }, Op::Write, bytes)
     }
 
-    /// Zeroes a range of bytes by the cheapest supported method. With `deallocate`, it also frees the space if possible.
+    /// Zeroes a range of bytes by the cheapest supported method. With `deallocate`, also frees the space if possible.
     async fn zero(&self, offset: u64, bytes: u64, deallocate: bool) -> Result<(), BlockError> {
         let punch = Action::Allocate {
             mode: FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
@@ -426,7 +426,7 @@ const LOCK_RETRY: Duration = Duration::from_millis(20);
 /// The length of each write when a range has to be zeroed by writing zeroes.
 const ZERO_WRITE_BYTES: usize = 256 << 10;
 
-/// Returns the thread's io_uring, if `engine` allows it and it is available.
+/// Returns the thread's io_uring, or `None` if `engine` asks for threads or io_uring is not available.
 fn ring(engine: Engine) -> Option<Rc<Ring>> {
     match engine {
         Engine::Threads => None,

@@ -1,4 +1,4 @@
-//! What a drive did: why one cannot be opened, why one is gone, and what its error numbers mean.
+//! The errors of a local drive: why a drive cannot be opened, why a drive is gone, and what the kernel's error numbers mean.
 
 use std::path::PathBuf;
 
@@ -7,110 +7,110 @@ use weft_proto::units::Lba;
 
 use crate::BlockError;
 
-/// Why a drive cannot be opened. For the operator: each names the path.
+/// Why a drive cannot be opened. The messages are for the operator, and each names the path.
 #[derive(Debug, thiserror::Error)]
 pub enum DriveError {
-    /// The system call's answer.
+    /// A system call failed.
     #[error("cannot open {}", path.display())]
     Open {
-        /// As given.
+        /// The path that the caller gave.
         path: PathBuf,
-        /// As the kernel said.
+        /// The error of the system call.
         source: std::io::Error,
     },
     /// Another process has locked the drive, or the kernel has claimed the block device.
     #[error("{} is in use by another process (another agent, a virtual machine, or a mounted file system)", path.display())]
     Locked {
-        /// As given.
+        /// The path that the caller gave.
         path: PathBuf,
     },
-    /// A folder, a pipe, a terminal.
+    /// The path is neither a file nor a block device, but for example a directory, a pipe or a terminal.
     #[error("{} is neither a file nor a block device", path.display())]
     NotADrive {
-        /// As given.
+        /// The path that the caller gave.
         path: PathBuf,
     },
-    /// The device has a logical block size the fabric cannot use.
+    /// The device has a logical block size that Weft does not support.
     #[error("{} has logical blocks of {block_bytes} bytes; 512 and 4096 are supported", path.display())]
     BlockSize {
-        /// As given.
+        /// The path that the caller gave.
         path: PathBuf,
-        /// As the device reports.
+        /// The logical block size that the device reports.
         block_bytes: u32,
     },
-    /// It has zones, and was opened for a use that needs writes anywhere.
+    /// The drive is zoned, and was opened for a use that needs random writes.
     #[error("{} is a zoned drive, which accepts only sequential writes; use another drive", path.display())]
     Zoned {
-        /// As given.
+        /// The path that the caller gave.
         path: PathBuf,
     },
-    /// Not one whole logical block long.
+    /// The file or device is shorter than one logical block.
     #[error("{} is empty", path.display())]
     Empty {
-        /// As given.
+        /// The path that the caller gave.
         path: PathBuf,
     },
-    /// It has zones that cannot be used.
+    /// The drive is zoned, and its zones cannot be used.
     #[error("cannot use the zoned drive {}", path.display())]
     Zones {
-        /// As given.
+        /// The path that the caller gave.
         path: PathBuf,
-        /// Why not.
+        /// Why the zones cannot be used.
         source: crate::zoned::OpenError,
     },
 }
 
-/// Whether a drive can be trusted, as its watch tells.
+/// Whether a drive is still usable, as `Drive::health` reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Health {
-    /// No reason to doubt it.
+    /// The drive is not gone.
     Good,
-    /// Every operation answers [`BlockError::Gone`], until the drive is opened anew.
+    /// Every operation fails with [`BlockError::Gone`], until the drive is opened again.
     Gone(GoneReason),
 }
 
 /// Why a drive is gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GoneReason {
-    /// A write that had to be durable failed: what is on the medium is unknown.
+    /// A write that had to be durable failed, so the contents of the medium are unknown.
     #[error("a durable write failed (errno {errno})")]
     DurableWriteFailed {
-        /// As the kernel gave it.
+        /// The kernel's error number.
         errno: i32,
     },
-    /// A flush failed. The kernel reports such a loss once; the next flush would succeed and mean nothing.
+    /// A flush failed. The kernel reports lost writes only once, so the next flush would succeed without making them durable.
     #[error("a flush failed (errno {errno})")]
     FlushFailed {
-        /// As the kernel gave it.
+        /// The kernel's error number.
         errno: i32,
     },
-    /// The device answers that it is not there.
+    /// The kernel reports that the device is no longer present.
     #[error("the device was removed (errno {errno})")]
     Removed {
-        /// As the kernel gave it.
+        /// The kernel's error number.
         errno: i32,
     },
-    /// The drive is shorter than it was when it was opened: a file was truncated, a device was pulled (and
-    /// has 0 bytes then).
+    /// The drive is shorter than when it was opened: the file was truncated, or the device was unplugged and now has size 0.
     #[error("the drive shrank from {expected} to {bytes} bytes")]
     Shrunk {
-        /// Bytes when opened.
+        /// The size when the drive was opened, in bytes.
         expected: u64,
-        /// Bytes now.
+        /// The present size, in bytes.
         bytes: u64,
     },
-    /// The file has no name any more: what is written to it is lost when the agent ends.
+    /// The file was deleted, so everything that is written to the file is lost when the agent exits.
     #[error("the file was deleted")]
     Unlinked,
-    /// A write or a discard to an iSCSI LUN failed, and the array may still carry it out. Or another server has taken the LUN.
+    /// A write or a discard to an iSCSI LUN failed, and the array may still execute the command. Or another server has taken
+    /// the LUN.
     #[error("a command to the LUN failed, and may still take effect (errno {errno})")]
     LunInDoubt {
-        /// As the kernel gave it.
+        /// The kernel's error number.
         errno: i32,
     },
 }
 
-/// What was asked, as far as the meaning of an error depends on it.
+/// The kind of operation that failed, with the details on which the meaning of an error number depends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Asked {
     Read { start: Lba },
@@ -122,12 +122,12 @@ pub(super) enum Asked {
 /// The error numbers of a discard or a zeroing that the device has refused. SCSI's ILLEGAL REQUEST arrives as EREMOTEIO.
 const UNSUPPORTED: [Errno; 4] = [Errno::OPNOTSUPP, Errno::NOSYS, Errno::NOTTY, Errno::REMOTEIO];
 
-/// Whether `error`, of a discard or a zeroing, means that the device does not do that.
+/// Whether `error`, from a discard or a zeroing, means that the device does not support that operation.
 pub(super) fn is_unsupported(error: &BlockError) -> bool {
     matches!(error, BlockError::Os { errno } if UNSUPPORTED.iter().any(|known| known.raw_os_error() == *errno))
 }
 
-/// What an error number means for the caller, and for the drive.
+/// Returns the error for the caller, and the reason why the drive is gone if `errno` means that it is.
 pub(super) fn interpret(errno: Errno, asked: Asked) -> (BlockError, Option<GoneReason>) {
     let number = errno.raw_os_error();
     let os = BlockError::Os { errno: number };
@@ -141,15 +141,15 @@ pub(super) fn interpret(errno: Errno, asked: Asked) -> (BlockError, Option<GoneR
     }
     match asked {
         Asked::Read { start } => match errno {
-            // What the block layer makes of a medium error, and file systems of a bad checksum.
+            // The error numbers with which the block layer reports a medium error, and file systems report a bad checksum.
             Errno::IO | Errno::NODATA | Errno::ILSEQ => (BlockError::Unrecovered { start }, None),
             _ => (os, None),
         },
         Asked::Write { durable } => match errno {
-            // Space is found before anything is written, so these leave no doubt about what is on the medium.
+            // Space is allocated before anything is written, so these errors leave no doubt about the contents of the medium.
             Errno::NOSPC | Errno::DQUOT => (BlockError::CapacityExceeded, None),
             Errno::ROFS | Errno::PERM | Errno::ACCESS => (BlockError::WriteProtected, None),
-            // Malformed on our side and refused as a whole.
+            // The request was malformed, and the kernel refused all of it.
             Errno::INVAL | Errno::OPNOTSUPP => (os, None),
             _ if durable => (
                 BlockError::Gone,
@@ -168,8 +168,9 @@ pub(super) fn interpret(errno: Errno, asked: Asked) -> (BlockError, Option<GoneR
     }
 }
 
-/// Does [`interpret`] for an iSCSI LUN, on which a failed command may take effect later. A conflict is about this server
-/// there, and not about the sender of the command.
+/// Like [`interpret`], for an iSCSI LUN, on which a failed command may still take effect later.
+///
+/// A reservation conflict on a LUN concerns this server, not the host that sent the command, so the drive is gone then too.
 pub(super) fn interpret_for_lun(errno: Errno, asked: Asked) -> (BlockError, Option<GoneReason>) {
     let (error, gone) = interpret(errno, asked);
     let is_refused = matches!(error, BlockError::CapacityExceeded | BlockError::WriteProtected)

@@ -1,16 +1,16 @@
 //! One io_uring per thread, shared by the thread's drives and driven inside its tokio runtime.
 //!
-//! Operations are put into the submission queue as they are started, without a system call; the driver, a local
-//! task, then submits all of a turn with one. It sleeps in the runtime like any other task: the ring's
-//! file descriptor is readable when there are completions.
+//! Starting an operation puts an entry into the submission queue, without a system call. The driver, a local task, then
+//! submits all entries of an event-loop iteration with one system call. The driver sleeps in the runtime like any other
+//! task: the ring's file descriptor is readable when there are completions.
 //!
-//! A saturated thread hands that call to [another](crate::jobs). The operations stay its own until they complete.
+//! A saturated thread hands that system call to [another thread](crate::jobs), but keeps the operations until they complete.
 //!
-//! Promise: an operation, with its buffers and its file, stays here until its completion has been seen. When
-//! the runtime ends, what is in flight is waited for. If the process ends instead, the kernel does that.
+//! The ring keeps each operation, with its buffers and its file, until the operation's completion has been reaped. When the
+//! runtime ends, the ring waits for the operations in flight. If the process ends instead, the kernel waits for them.
 //!
-//! COOP_TASKRUN with the ring's own descriptor was chosen over DEFER_TASKRUN with an eventfd: measured equal,
-//! and the ring's descriptor never becomes readable under the latter.
+//! The ring uses `COOP_TASKRUN` and polls its own descriptor. `DEFER_TASKRUN` measured the same, and needs an eventfd,
+//! because the ring's descriptor never becomes readable in that mode.
 #![expect(
     unsafe_code,
     reason = "entries of the submission queue point to memory, and the ring's descriptor is watched"
@@ -36,23 +36,23 @@ use super::registered::Registered;
 use crate::jobs::{self, Job, Kind, Loan};
 use crate::polling::note_answer;
 
-/// Entries of the submission queue: what one turn submits with one system call. More are submitted with
-/// several.
+/// The size of the submission queue, and so the most operations that one system call submits. Further operations take
+/// further calls.
 const SUBMISSION_ENTRIES: u32 = 256;
 
-/// Entries of the completion queue. Overflow is kept by the kernel and costs only time.
+/// The size of the completion queue. The kernel keeps completions that do not fit, so an overflow costs only time.
 const COMPLETION_ENTRIES: u32 = 4096;
 
-/// Submitting so many entries takes much longer than handing that over. A guess.
+/// From this many entries on, submitting takes much longer than handing the submission to another thread. Guessed.
 const LARGE_ENTRIES: usize = 4;
 
-/// The limit on a thread's kernel workers: as good as none, since each drive's queue depth bounds its operations.
+/// The limit on a thread's kernel workers. Practically unlimited, since each drive's queue depth bounds its operations.
 ///
 /// The default is four for each CPU. A drive in a reset holds a worker for each of its operations, and the flushes and split
 /// transfers of healthy drives would wait for those workers.
 const KERNEL_WORKERS_MAX: u32 = 1 << 16;
 
-/// See the module.
+/// A thread's io_uring, with the operations that are in flight.
 pub(super) struct Ring {
     ring: RefCell<IoUring>,
     pub(super) buffers: Rc<Registered>,
@@ -60,11 +60,11 @@ pub(super) struct Ring {
     /// Slots whose entry did not fit into the submission queue yet.
     backlog: RefCell<VecDeque<usize>>,
     driver: RefCell<Option<Waker>>,
-    /// The runtime is ending: nothing is started any more.
+    /// The runtime is ending, so the ring accepts no new operations.
     closed: Cell<bool>,
 }
 
-/// What is with the kernel, by the `user_data` of its entry.
+/// The operations that have been started and not yet reaped, indexed by the `user_data` of their entries.
 #[derive(Default)]
 struct Slots {
     slots: Vec<Slot>,
@@ -74,7 +74,7 @@ struct Slots {
 #[derive(Default)]
 struct Slot {
     work: Option<(Ticket, Operation)>,
-    /// Kept with the slot, so that its memory is used again.
+    /// The I/O vectors of the operation. They stay with the slot, so that the next operation reuses their memory.
     vectors: Vec<IoVec>,
 }
 
@@ -104,10 +104,10 @@ thread_local! {
 }
 
 impl Ring {
-    /// The thread's ring, made when it is first needed. Must be called on the thread's `LocalRuntime`.
+    /// Returns the thread's ring, and creates the ring on first use. Must be called on the thread's `LocalRuntime`.
     ///
     /// # Errors
-    /// Where io_uring does not exist or is not permitted.
+    /// The kernel lacks io_uring, or does not permit its use.
     pub(super) fn current() -> io::Result<Rc<Self>> {
         if let Some(ring) = CURRENT
             .with_borrow(Weak::upgrade)
@@ -132,8 +132,8 @@ impl Ring {
             closed: Cell::new(false),
         });
         let fd = RingFd(ring.ring.borrow().as_raw_fd());
-        // SAFETY: the descriptor is the ring's own and stays open as long as the ring, of which the driver
-        // holds a handle that it drops after `events`.
+        // SAFETY: the descriptor belongs to the ring, and stays open as long as the ring exists. The driver holds a handle
+        // to the ring, and drops that handle after `events`.
         let events = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }?;
         tokio::task::spawn_local(Driver {
             events,
@@ -156,13 +156,13 @@ impl Ring {
         limits[0]
     }
 
-    /// Takes an operation; gives the ticket back if the runtime is ending.
+    /// Queues an operation for submission. Returns the ticket as an error if the runtime is ending.
     pub(super) fn start(&self, ticket: Ticket, operation: Operation) -> Result<(), Box<Ticket>> {
         if self.closed.get() {
             return Err(Box::new(ticket));
         }
         let index = self.slots.borrow_mut().insert((ticket, operation));
-        // Those that wait already come first.
+        // Operations in the backlog go first.
         if !self.backlog.borrow().is_empty() || !self.push(index) {
             self.backlog.borrow_mut().push_back(index);
         }
@@ -172,7 +172,7 @@ impl Ring {
         Ok(())
     }
 
-    /// Puts a slot's entry into the submission queue; `false` if it is full.
+    /// Puts a slot's entry into the submission queue. Returns `false` if the queue is full.
     fn push(&self, index: usize) -> bool {
         let mut ring = self.ring.borrow_mut();
         let mut slots = self.slots.borrow_mut();
@@ -186,7 +186,7 @@ impl Ring {
         unsafe { ring.submission().push(&entry) }.is_ok()
     }
 
-    /// Hands everything to the kernel that it takes now. `false` if it has to be tried again.
+    /// Submits the queued entries and the backlog. Returns `false` if the kernel refused, so that the caller has to retry.
     fn submit(&self) -> bool {
         loop {
             let next = self.backlog.borrow_mut().pop_front();
@@ -207,14 +207,14 @@ impl Ring {
                 Ok(_) if next.is_none() => return true,
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // Out of memory for requests, or completions have to be taken first.
+                // The kernel is out of memory for requests, or completions have to be reaped first.
                 Err(_) => return false,
             }
         }
     }
 
-    /// Returns a job that submits what is in the submission queue, if another thread should do that. Its result is whether
-    /// the kernel took anything.
+    /// Returns a job that submits the queued entries, or `None` if this thread should submit them itself. The job's result
+    /// is whether the kernel accepted any entry.
     fn lend_submission(self: &Rc<Self>) -> Option<(Job, Submission)> {
         let entries = self.ring.borrow_mut().submission().len();
         let is_wanted = entries > 0 && jobs::hands_over(Kind::Initiator, entries >= LARGE_ENTRIES);
@@ -222,8 +222,8 @@ impl Ring {
             jobs::lend((Rc::clone(self), false), |(ring, is_done)| {
                 let ring = ring.ring.borrow().as_raw_fd();
                 Box::new(move || {
-                    // SAFETY: the loan keeps the descriptor open, and the kernel reads only entries that were pushed. It
-                    // serialises the threads that submit.
+                    // SAFETY: the loan keeps the descriptor open, and the kernel reads only entries that were pushed. The
+                    // kernel serialises the threads that submit.
                     let taken = unsafe {
                         libc::syscall(
                             libc::SYS_io_uring_enter,
@@ -241,18 +241,18 @@ impl Ring {
         })
     }
 
-    /// Whether there are entries to submit, or completions that the kernel could not put into the queue and
-    /// hands over only when it is entered.
+    /// Whether there are entries to submit, or completions that overflowed the completion queue. The kernel delivers such
+    /// completions only in a call of `io_uring_enter`.
     fn has_work_for_kernel(&self) -> bool {
         let mut ring = self.ring.borrow_mut();
         let submission = ring.submission();
         !submission.is_empty() || submission.cq_overflow()
     }
 
-    /// Takes the completions that are there, and finishes their operations.
+    /// Takes the available completions, and finishes their operations.
     fn reap(&self) {
         loop {
-            // One at a time: finishing one may start another, which needs the ring.
+            // Take one completion at a time: finishing an operation may start another operation, which borrows the ring.
             let completion = {
                 let mut ring = self.ring.borrow_mut();
                 ring.completion().next()
@@ -273,10 +273,10 @@ impl Ring {
         }
     }
 
-    /// Starts nothing any more, and waits for what is in flight.
+    /// Refuses new operations, and waits for the operations in flight.
     fn close(&self) {
         self.closed.set(true);
-        // Operations that the kernel has not seen can still be seen: they were started.
+        // Operations that were started but not yet submitted are submitted too.
         while self.slots.borrow().in_use() > 0 {
             let submitted = self.submit();
             if submitted {
@@ -287,8 +287,7 @@ impl Ring {
                         io::ErrorKind::Interrupted | io::ErrorKind::ResourceBusy
                     )
                 {
-                    // Cannot happen to a ring that works. Rather leak the buffers than free them under the
-                    // kernel.
+                    // A working ring does not fail here. Leak the buffers, because the kernel may still use them.
                     tracing::error!(
                         %error,
                         "cannot wait for io_uring completions; leaking the buffers of in-flight drive I/O"
@@ -330,16 +329,16 @@ impl AsRawFd for RingFd {
 /// The loan of [`Ring::lend_submission`].
 type Submission = Loan<(Rc<Ring>, bool)>;
 
-/// The task that submits and reaps. Lives as long as the thread's runtime.
+/// The task that submits entries and reaps completions. The task lives as long as the thread's runtime.
 struct Driver {
-    /// Before `ring`: the descriptor is deregistered before it is closed.
+    /// Declared before `ring`, so that the descriptor is deregistered before it is closed.
     events: AsyncFd<RingFd>,
     ring: Rc<Ring>,
     submission: Option<Submission>,
 }
 
 impl Driver {
-    /// Submits what has been started, or has another thread do so.
+    /// Submits the operations that have been started, or hands the submission to another thread.
     fn submit(&mut self, context: &mut Context<'_>) {
         let mut may_lend = true;
         if let Some(submission) = &mut self.submission {
@@ -354,7 +353,7 @@ impl Driver {
             self.submission = Some(submission);
             jobs::hand_over(Kind::Initiator, job);
         } else if !self.ring.submit() {
-            // Tried again in the next turn, when completions have made room.
+            // Retry in the next event-loop iteration, after reaping has made room.
             context.waker().wake_by_ref();
         }
     }
@@ -367,12 +366,13 @@ impl Future for Driver {
         loop {
             self.submit(context);
             let ring = &self.ring;
-            // Some complete while they are submitted.
+            // Some operations complete during their submission.
             ring.reap();
             match self.events.poll_read_ready(context) {
                 Poll::Pending => break,
                 Poll::Ready(Ok(mut ready)) => {
-                    // Before the reap that follows: a completion that comes in between is announced again.
+                    // Clear the readiness before reaping, so that a completion that arrives meanwhile makes the descriptor
+                    // readable again.
                     ready.clear_ready();
                     note_answer();
                     ring.reap();
@@ -383,7 +383,8 @@ impl Future for Driver {
         }
         // Finishing operations may have started others.
         self.submit(context);
-        // Only now: until here, whatever is started is submitted by this very poll.
+        // Store the waker only now. An operation that was started earlier in this poll needs no wake-up, because this poll
+        // submits it.
         *self.ring.driver.borrow_mut() = Some(context.waker().clone());
         Poll::Pending
     }
