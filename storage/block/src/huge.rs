@@ -1,10 +1,10 @@
-//! Memory in huge pages where the system has them to give: for drives in memory, and for what is measured beside them.
+//! Memory in transparent huge pages, for memory drives and for the baselines that are measured against them.
 //!
-//! Who touches gigabytes at random in pages of 4 KiB waits for the tables of these pages more than for the memory, in a
-//! virtual machine most of all. A drive's own memory would not be behind such tables, so one in memory should not be
-//! either. Measured: the engine's random reads from memory drives rise from about 550,000 to 730,000 a second.
+//! With 4 KiB pages, random access to gigabytes spends more time on page-table walks than on the memory itself, above all in
+//! a virtual machine. A real drive's storage has no such cost, so a memory drive should avoid it too. Measured: with huge
+//! pages, the engine's random reads from memory drives rise from about 550,000 to 730,000 a second.
 //!
-//! It is asked for, not reserved: without huge pages, or where the kernel does not know them, these are ordinary pages.
+//! Huge pages are requested, not reserved. If the kernel has none free, or does not support them, it uses ordinary pages.
 #![expect(unsafe_code, reason = "memory straight from the kernel")]
 
 use std::ops::{Deref, DerefMut};
@@ -12,40 +12,40 @@ use std::ptr::NonNull;
 
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
 
-/// Zeroed memory, given back when it is dropped. The system gives it page by page as it is touched.
+/// Zeroed memory that is unmapped on drop. The kernel allocates each page when the page is first touched.
 #[derive(Debug)]
 pub struct HugeMemory {
     start: NonNull<u8>,
     bytes: usize,
 }
 
-// SAFETY: it is owned like a box: whoever has it may read it, whoever has it alone may write.
+// SAFETY: the mapping is owned like the contents of a `Box`: reading needs `&self`, and writing needs `&mut self`.
 unsafe impl Send for HugeMemory {}
 // SAFETY: as above.
 unsafe impl Sync for HugeMemory {}
 
 impl HugeMemory {
-    /// So many bytes of zeroes.
+    /// Maps `bytes` bytes of zeroes.
     ///
     /// # Panics
-    /// If there are none to be had, as any other allocation would, or if `bytes` is 0.
+    /// If `bytes` is 0, or if the system is out of memory, as with any other allocation.
     #[must_use]
     pub fn zeroed(bytes: usize) -> Self {
         assert!(bytes > 0, "memory of no bytes");
         let (protection, flags) = (ProtFlags::READ | ProtFlags::WRITE, MapFlags::PRIVATE);
-        // SAFETY: a new mapping, wherever the kernel wants it.
+        // SAFETY: this creates a new mapping, at an address that the kernel chooses.
         let start = unsafe { mmap_anonymous(std::ptr::null_mut(), bytes, protection, flags) };
         let start = start
             .ok()
             .and_then(|start| NonNull::new(start.cast::<u8>()))
             .unwrap_or_else(|| panic!("no memory for {bytes} bytes"));
-        // SAFETY: the mapping just made; the advice changes nothing of what it holds. A kernel without huge pages
-        // refuses it.
+        // SAFETY: the range is the new mapping, and the advice does not change its contents. A kernel without huge pages
+        // returns an error, which is ignored.
         let _ = unsafe { madvise(start.as_ptr().cast(), bytes, Advice::LinuxHugepage) };
         Self { start, bytes }
     }
 
-    /// Its first byte.
+    /// Returns the address of the first byte.
     pub(crate) fn start(&self) -> NonNull<u8> {
         self.start
     }
@@ -55,14 +55,14 @@ impl Deref for HugeMemory {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: mapped, initialised by the kernel, and owned by this.
+        // SAFETY: the range is mapped, initialised by the kernel, and owned by `self`.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.bytes) }
     }
 }
 
 impl DerefMut for HugeMemory {
     fn deref_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as above, and nobody else has it.
+        // SAFETY: as in `deref`, and `&mut self` makes the access exclusive.
         unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr(), self.bytes) }
     }
 }
@@ -75,7 +75,7 @@ impl AsRef<[u8]> for HugeMemory {
 
 impl Drop for HugeMemory {
     fn drop(&mut self) {
-        // SAFETY: mapped in `zeroed`, and nobody has it any more. It cannot fail for a mapping of our own.
+        // SAFETY: `zeroed` mapped this range, and no reference to it is left. Unmapping a whole mapping cannot fail.
         let _ = unsafe { munmap(self.start.as_ptr().cast(), self.bytes) };
     }
 }

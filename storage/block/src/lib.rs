@@ -1,30 +1,29 @@
-//! The block-device contract, and the devices that keep it.
+//! The block-device contract, and devices that implement it.
 //!
-//! [`BlockDevice`] is the one contract for blocks: `target` serves one, `volume` is one and is built on many,
-//! `initiator` makes one of a remote namespace, tests use memory. Features that wrap I/O (delay, fault, rate
-//! limit, cache) are decorators of it, never flags inside.
+//! [`BlockDevice`] is the only interface for block I/O. `target` serves a device to hosts, `volume` builds a device from many
+//! others, `initiator` presents a remote namespace as a device, and tests use devices in memory. Features that wrap I/O
+//! (delay, fault injection, rate limit, cache) are decorators of a device, never flags inside a device.
 //!
-//! Architecture invariant: a device is a range of logical blocks. It knows no stripe, no volume and no NVMe
-//! queue.
+//! Architecture invariant: a device is a range of logical blocks. It knows nothing of stripes, volumes or NVMe queues.
 //!
 //! # The contract
 //!
 //! 1. **One thread.** A handle belongs to one `current_thread` runtime; futures are not `Send`. Only
 //!    zoned drives and jobs share locks with other threads.
-//! 2. **Buffers are counted.** Writes take [`Bytes`], scattered, and a device clones those that it keeps; reads
-//!    return `Bytes`, which may be lent from where the data lives (memory, a receive buffer) without a copy. The
-//!    kernel or a peer may hold a buffer after its future is dropped, so no plain slice could be sound.
-//! 3. **The future starts the I/O when it is made**, not when it is first polled: a caller may make n of
-//!    them and then wait. Dropping one abandons the answer, never the I/O: the effect may still happen.
-//! 4. **Durable or not is the caller's word.** A write with [`Durability::Durable`] survives the loss of
-//!    power once it has completed, as does every completed write once a later [`BlockDevice::flush`] has.
-//! 5. **No order** between operations in flight. Whoever needs one waits. A read that overlaps a write in flight sees,
-//!    per logical block, the old or the new bytes.
-//! 6. **Unknown is an outcome.** [`BlockError::Unknown`] says the operation may have happened or may happen
-//!    later; every other error of a write says it will not take effect after the error is returned, though
-//!    part of it may have.
-//! 7. Ranges come from outside: an implementation checks them itself and answers
-//!    [`BlockError::OutOfRange`]; it never panics on one.
+//! 2. **Buffers are reference-counted.** A write takes a scatter list of [`Bytes`], and the device clones the buffers that it
+//!    keeps. A read returns `Bytes`, which may refer to the data where it already is (memory, a receive buffer) without a
+//!    copy. The kernel or a peer may hold a buffer after the future is dropped, so a plain slice would be unsound.
+//! 3. **The I/O starts when its future is created**, not when the future is first polled, so a caller may submit several
+//!    operations and then wait. Dropping a future discards the result but does not cancel the I/O, which may still take
+//!    effect.
+//! 4. **The caller chooses durability.** A write with [`Durability::Durable`] survives a power loss once it has completed.
+//!    Any other completed write does so once a later [`BlockDevice::flush`] has completed.
+//! 5. **No ordering** between operations in flight. A caller that needs an order waits for the first completion. A read that
+//!    overlaps a write in flight returns, for each logical block, either the old or the new bytes.
+//! 6. **An outcome can be unknown.** [`BlockError::Unknown`] means that the operation may have taken effect, or may take
+//!    effect later. After any other error a write has no further effect, though part of it may already have been applied.
+//! 7. **Ranges are untrusted input.** An implementation checks each range and returns [`BlockError::OutOfRange`]. A bad range
+//!    never causes a panic.
 //!
 //! Reasons and alternatives: `docs/design/data-thread.md`, "The block contract". Every implementation runs
 //! `testing::conformance`. The modules `testing` and `faulty` need the feature `testing`.
@@ -77,7 +76,7 @@ use weft_proto::units::{Lba, LbaRange};
 /// A shared handle to any device.
 pub type Device = Rc<dyn BlockDevice>;
 
-/// What a device is. Fixed while the handle lives, except that a namespace may grow.
+/// The size and properties of a device. They are fixed while the handle lives, except that a namespace may grow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeviceInfo {
     /// Bytes of a logical block, 512 or 4096.
@@ -86,7 +85,7 @@ pub struct DeviceInfo {
     pub blocks: u64,
     /// Longest single read or write, in bytes; a multiple of `block_bytes`.
     pub transfer_bytes_max: u32,
-    /// Whether a completed write that was not [`Durability::Durable`] can be lost with power.
+    /// Whether a power loss can lose a completed write that was not [`Durability::Durable`].
     pub volatile_write_cache: bool,
     /// Whether deallocated blocks read as zeroes.
     pub deallocated_reads_zero: bool,
@@ -99,7 +98,7 @@ impl DeviceInfo {
         self.blocks * u64::from(self.block_bytes)
     }
 
-    /// Checks that `range` lies on the device; an empty range may stand right behind the last block.
+    /// Checks that `range` lies on the device. An empty range may start directly after the last block.
     ///
     /// # Errors
     /// [`BlockError::OutOfRange`].
@@ -114,21 +113,21 @@ impl DeviceInfo {
         })
     }
 
-    /// Checks a read of `range` and answers its length in bytes.
+    /// Checks a read of `range`, and returns its length in bytes.
     ///
     /// # Errors
-    /// [`BlockError::OutOfRange`], or [`BlockError::InvalidLength`] past `transfer_bytes_max`.
+    /// [`BlockError::OutOfRange`], or [`BlockError::InvalidLength`] if the read is longer than `transfer_bytes_max`.
     pub fn check_read(&self, range: LbaRange) -> Result<usize, BlockError> {
         self.check_range(range)?;
         let bytes = range.count.saturating_mul(u64::from(self.block_bytes));
         self.check_transfer(bytes)
     }
 
-    /// Checks a write of `data` at `start` and answers the range it covers.
+    /// Checks a write of `data` at `start`, and returns the range that the write covers.
     ///
     /// # Errors
-    /// [`BlockError::InvalidLength`] unless `data` is whole blocks and one transfer, else
-    /// [`BlockError::OutOfRange`].
+    /// [`BlockError::InvalidLength`] if `data` is not a whole number of blocks or is longer than `transfer_bytes_max`;
+    /// otherwise [`BlockError::OutOfRange`].
     pub fn check_write(&self, start: Lba, data: &[Bytes]) -> Result<LbaRange, BlockError> {
         let bytes = data
             .iter()
@@ -154,92 +153,92 @@ impl DeviceInfo {
     }
 }
 
-/// Whether a write must survive the loss of power when it completes (NVMe's FUA).
+/// Whether a completed write must survive a power loss (NVMe's FUA).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// May still be in a volatile cache.
+    /// The data may still be in a volatile cache.
     Cached,
-    /// On the medium.
+    /// The data is on the medium.
     Durable,
 }
 
-/// A range of logical blocks that can be read and written. See the module for the contract.
+/// A range of logical blocks that can be read and written. The crate's documentation states the contract.
 pub trait BlockDevice {
-    /// Size and properties.
+    /// Returns the device's size and properties.
     fn info(&self) -> DeviceInfo;
 
-    /// Reads `range`; the answer has exactly its bytes.
+    /// Reads `range`, and returns exactly the bytes of that range.
     fn read(&self, range: LbaRange) -> Io<Bytes>;
 
-    /// As [`Self::read`], in one or more segments. A device that reads from several places then need not copy.
+    /// Like [`Self::read`], but returns one or more segments, so a device that reads from several locations need not copy.
     fn read_segments(&self, range: LbaRange) -> Io<List<Bytes>> {
         let read = self.read(range);
         Io::running(async move { Ok([read.await?].into()) })
     }
 
-    /// Writes `data` (whole blocks in total, cut anywhere) at `start`.
+    /// Writes `data` at `start`. The buffers may have any length, but must add up to whole blocks.
     fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()>;
 
-    /// Makes `range` read as zeroes; frees its space if `deallocate` is set and the device can.
+    /// Makes `range` read as zeroes. Also frees the space if `deallocate` is set and the device supports that.
     fn write_zeroes(&self, range: LbaRange, deallocate: bool, durability: Durability) -> Io<()>;
 
-    /// Says that the contents of `ranges` are no longer needed (TRIM). Discard reaches the device.
+    /// Tells the device that the contents of `ranges` are no longer needed (TRIM). The discard is passed on to the device.
     fn deallocate(&self, ranges: Vec<LbaRange>) -> Io<()>;
 
     /// Makes every write that completed before this call durable.
     fn flush(&self) -> Io<()>;
 
-    /// Executes a command that volumes have and drives do not.
+    /// Executes a command that volumes support and drives do not.
     fn extended(&self, _command: &Extended) -> Io<Response> {
         Io::ready(Ok(Response::Unsupported))
     }
 }
 
-/// Why a device could not do what it was asked, in terms a host can be told.
+/// Why an operation failed, in terms that can be reported to a host.
 ///
-/// What the device can cure by itself, such as a stale band, is retried behind the contract and has no
-/// variant here. Mapped once to an NVMe status, in `target::status`.
+/// A failure that the device can recover from, such as a stale band, is retried inside the device and has no variant here.
+/// Only `target::status` maps these errors to NVMe statuses.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BlockError {
     /// The range ends past the device.
     #[error("{count} blocks at {start} end past the device of {blocks} blocks")]
     OutOfRange {
-        /// First block asked for.
+        /// First block of the request.
         start: Lba,
-        /// Blocks asked for.
+        /// Number of blocks requested.
         count: u64,
         /// Size of the device in blocks.
         blocks: u64,
     },
-    /// A length or alignment the device does not take: the caller's fault.
+    /// The caller passed a length or alignment that the device does not accept.
     #[error("{bytes} bytes are not whole blocks of {block_bytes}, or more than one transfer takes")]
     InvalidLength {
-        /// Bytes given.
+        /// Length of the request in bytes.
         bytes: u64,
         /// Logical block size.
         block_bytes: u32,
     },
-    /// The write needs space and there is none. Reads and deallocation go on.
+    /// There is no space for the write. Reads and deallocation still work.
     #[error("capacity exceeded")]
     CapacityExceeded,
-    /// The medium lost these blocks: a checksum or the drive says so, and redundancy could not help.
+    /// The blocks are lost: a checksum failed or the drive reported an error, and redundancy could not restore them.
     #[error("unrecovered read error at {start}")]
     Unrecovered {
         /// The first block that could not be read.
         start: Lba,
     },
-    /// Another host holds a reservation, or this one was preempted.
+    /// Another host holds a reservation, or this host was preempted.
     #[error("reservation conflict")]
     ReservationConflict,
-    /// Not served on this path now (ownership moves, no valid lease, not connected). Nothing was done; another
-    /// path or a retry will serve it.
+    /// This path cannot serve the operation now: ownership is moving, the lease is not valid, or there is no connection. The
+    /// operation had no effect, and can be retried on this path or another.
     #[error("not ready on this path")]
     NotReady,
     /// The device refuses writes.
     #[error("write protected")]
     WriteProtected,
-    /// The device is gone for good: a file vanished, a drive was pulled, a flush failed before (a drive that failed
-    /// to flush is not trusted again).
+    /// The device has failed permanently: its file has vanished, the drive was pulled, or an earlier flush failed. A drive
+    /// that has failed a flush is not trusted again.
     #[error("device is gone")]
     Gone,
     /// The outcome is unknown: the operation may have happened, or may still happen.
@@ -248,7 +247,7 @@ pub enum BlockError {
     /// The operating system refused the operation.
     #[error("i/o error (errno {errno})")]
     Os {
-        /// As the kernel gave it.
+        /// The error number from the kernel.
         errno: i32,
     },
 }

@@ -1,18 +1,17 @@
-//! Adaptive polling: a data thread that was just busy looks for more work before it goes to sleep.
+//! Adaptive polling: a data thread that was just busy polls for more work before it sleeps.
 //!
-//! What decides the latency of a lone command is not the work but the wake-up: tens of microseconds from a processor's
-//! idle state, on both ends. So for a moment after something arrived the thread asks its event queue again and again
-//! instead of waiting for it. A thread on which nothing arrives sleeps, and costs nothing; and what arrives alone, as a
-//! keep-alive or a lease check does, is answered and slept after: only what came soon after something else is a sign of
-//! more.
+//! The latency of a single command is dominated by wake-ups: leaving a processor's idle state takes tens of microseconds, on
+//! both ends of the connection. So for a short time after an arrival, the thread polls its event queue instead of blocking.
+//! An idle thread sleeps and uses no processor time. An isolated arrival, such as a keep-alive or a lease check, is handled
+//! without polling afterwards: only an arrival that closely follows another predicts more work.
 //!
-//! Polling is for a processor that nobody else wants. A thread that gives way after some looks in vain and does not get
-//! the processor back at once, twice within a moment, has company, and sleeps as usual for a while: waiting for one's
-//! turn is worse than being woken, and worst for those one waits for.
+//! Polling pays only on a processor that no other thread needs. After a few empty polls the thread yields the processor. If
+//! two yields in quick succession return late, the processor is contended, and the thread stops polling for a while. Waiting
+//! for a time slice takes longer than a wake-up, and polling also delays the threads whose replies this thread waits for.
 //!
-//! Whoever receives something on a data thread calls [`note_activity`] or [`note_answer`]; whoever owns the thread runs
-//! [`keep_awake`] on it. Without the latter the former does nothing. Where everything comes from one [`Source`], that is
-//! told so, and can be asked itself: the event queue knows of an arrival later.
+//! Code that receives something on a data thread calls [`note_activity`] or [`note_answer`]. These calls start polling only
+//! if the thread's owner runs [`keep_awake`] on the thread. If all arrivals come from one [`Source`], that source can detect
+//! this and poll its socket directly, which finds an arrival sooner than the event queue does.
 
 mod socket;
 
@@ -24,40 +23,47 @@ use std::time::{Duration, Instant};
 pub(crate) use socket::receive_into;
 pub use socket::{look, receive};
 
-/// How long a data thread stays awake after the last activity, unless it is told otherwise. Some tens of microseconds:
-/// as long as the wake-up that it saves, which is what the best fixed time is at (competitive) worst twice the optimum.
+/// How long a data thread polls after the last activity, by default.
+///
+/// This is about as long as the wake-up that polling saves. That is the best fixed time in a competitive analysis: it costs
+/// at most twice the optimum.
 pub const SPAN_DEFAULT: Duration = Duration::from_micros(50);
 
-/// An arrival after a longer silence is alone: the thread sleeps after it as if nothing had come. A guess: a host that
-/// waits for each answer is back long before, and what an idle agent does for its leases and associations comes tens of
-/// milliseconds apart.
+/// An arrival after a longer silence than this is isolated, and does not start polling.
+///
+/// Guessed: a host at queue depth 1 sends its next command much sooner, and an idle agent's traffic for leases and
+/// associations comes tens of milliseconds apart.
 const SILENCE: Duration = Duration::from_millis(1);
 
-/// A turn that takes longer to come back was somebody else's, or an interrupt's. A guess: far above a system call,
+/// If a yield takes longer than this, another thread or an interrupt had the processor. Guessed: far above a system call, and
 /// below a time slice.
 const TURN: Duration = Duration::from_micros(10);
 
-/// Two turns of others within this time are company. On some virtual machines the timer's interrupt takes longer than a
-/// turn, and comes a thousand times a second; with one turn to go by, a thread there rested most of the time (measured:
-/// 1,700 such turns in two seconds on an idle processor). Whoever works on the same processor comes after each command.
+/// Two slow yields within this time mean that the processor is contended.
+///
+/// One slow yield is not enough. On some virtual machines the timer interrupt takes longer than `TURN` and fires a thousand
+/// times a second, so a thread there would hardly ever poll (measured: 1,700 slow yields in two seconds on an idle
+/// processor). A thread that really shares the processor runs after each command.
 const COMPANY: Duration = Duration::from_micros(500);
 
-/// Looks in vain after which others are given way to. Measured: giving way takes as long as a look, and there is no
-/// need to after one that found something.
+/// The number of empty polls between two yields of the processor. Measured: a yield takes as long as a poll, and is not
+/// needed after a poll that found work.
 const LOOKS: u32 = 4;
 
-/// Arrivals in a row after which a source is alone. A guess: one of many hosts that wait for each answer seldom comes as
-/// often without another one in between.
+/// A source counts as the thread's only source after this many further arrivals in a row.
+///
+/// Guessed: among many hosts at queue depth 1, a host seldom sends so many commands without another host's command in
+/// between.
 const ALONE: u32 = 4;
 
-/// How long a thread that has company does not poll.
+/// How long a thread stops polling after it has found its processor contended.
 const REST: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 struct Activity {
     fresh: Cell<bool>,
     polling: Cell<bool>,
-    /// The last source, and how often it was the last one before.
+    /// The source of the last arrival (0 if unnamed), and the number of arrivals in a row from that source before the last.
     last: Cell<(u64, u32)>,
     sources: Cell<u64>,
     arrivals: Cell<u64>,
@@ -69,7 +75,7 @@ thread_local! {
     static ACTIVITY: Activity = Activity::default();
 }
 
-/// Something arrived on this thread that it did not ask for.
+/// Records an unsolicited arrival on this thread, such as a command, without naming a source.
 pub fn note_activity() {
     note_source(0);
     note_answer();
@@ -87,7 +93,7 @@ fn note_source(source: u64) {
     });
 }
 
-/// An answer that this thread waited for arrived. That is no sign of another source.
+/// Records the arrival of a reply that this thread was waiting for. A reply does not count as another source.
 pub fn note_answer() {
     ACTIVITY.with(|activity| {
         activity.arrivals.update(|count| count.wrapping_add(1));
@@ -109,14 +115,16 @@ pub(crate) fn time_in_vain() -> Duration {
     ACTIVITY.with(|activity| activity.time_in_vain.get())
 }
 
-/// Whether this thread looks again and again at the moment. Whoever has a place of its own to look at, such as memory
-/// that another process writes, looks there as long as this says so, yielding in between, and no longer.
+/// Whether this thread is polling now.
+///
+/// A task with its own location to poll, such as memory that another process writes, polls only while this returns `true`,
+/// and yields between polls.
 #[must_use]
 pub fn is_polling() -> bool {
     ACTIVITY.with(|activity| activity.polling.get())
 }
 
-/// Whether this thread polls, and lately all that it was asked came from one [`Source`].
+/// Whether this thread is polling, and all its recent requests came from one [`Source`].
 #[must_use]
 pub fn serves_one() -> bool {
     ACTIVITY.with(|activity| {
@@ -125,12 +133,12 @@ pub fn serves_one() -> bool {
     })
 }
 
-/// Where things arrive on a thread, such as a socket.
+/// An origin of arrivals on a thread, such as a socket.
 #[derive(Debug)]
 pub struct Source(u64);
 
 impl Source {
-    /// One of this thread.
+    /// Creates a source with a number that is unique on this thread.
     #[must_use]
     #[expect(clippy::new_without_default, reason = "no two are the same")]
     pub fn new() -> Self {
@@ -141,21 +149,22 @@ impl Source {
         })
     }
 
-    /// Something arrived here.
+    /// Records an arrival from this source.
     pub fn note_activity(&self) {
         note_source(self.0);
         note_answer();
     }
 
-    /// Whether this thread polls, and lately nothing came from anywhere else.
+    /// Whether this thread is polling, and all its recent requests came from this source.
     #[must_use]
     pub fn is_alone(&self) -> bool {
         serves_one() && ACTIVITY.with(|activity| activity.last.get().0 == self.0)
     }
 }
 
-/// Keeps this thread's runtime awake for `span` after each activity, for ever. A task of a `LocalRuntime`;
-/// one a thread. With a `span` of zero it never polls.
+/// Keeps this thread's runtime polling for `span` after each activity, and never returns.
+///
+/// Run one such task on each thread's `LocalRuntime`. A `span` of zero disables polling.
 pub async fn keep_awake(span: Duration) {
     if span.is_zero() {
         return std::future::pending().await;
@@ -168,7 +177,7 @@ pub async fn keep_awake(span: Duration) {
     loop {
         let now = Instant::now();
         let fresh = ACTIVITY.with(|activity| activity.fresh.take());
-        // A longer one has run background work.
+        // An iteration that took longer than `TURN` has run background work, and does not count as an empty poll.
         if let Some(took) = looked_at.take().map(|at| now - at)
             && !fresh
             && took <= TURN
@@ -188,10 +197,10 @@ pub async fn keep_awake(span: Duration) {
             activity().await;
             continue;
         }
-        // The runtime looks at its event queue, without waiting, before it comes back here.
+        // The runtime polls its event queue, without blocking, before it resumes this task.
         tokio::task::yield_now().await;
         if fresh {
-            // What the arrival brought about is done only now, and may have taken all of the span.
+            // The work for the arrival ran during the yield and may have used up the span, so the span starts again.
             until = Instant::now() + span;
             continue;
         }
@@ -202,7 +211,7 @@ pub async fn keep_awake(span: Duration) {
             std::thread::yield_now();
             let after = Instant::now();
             if others.are_here(before, after) {
-                // No arrival wakes this task meanwhile: the thread has little enough of its processor.
+                // Arrivals do not wake this task during the rest, because the thread is already short of processor time.
                 ACTIVITY.with(|activity| activity.polling.set(false));
                 tokio::time::sleep(REST).await;
             }
@@ -210,15 +219,15 @@ pub async fn keep_awake(span: Duration) {
     }
 }
 
-/// Who else wants this thread's processor.
+/// Detects other threads that compete for this thread's processor.
 #[derive(Debug, Default)]
 struct Others {
-    /// When the last turn that was not this thread's ended.
+    /// When the last slow yield ended.
     turn: Option<Instant>,
 }
 
 impl Others {
-    /// Takes note of when the processor was given away and when it came back.
+    /// Records a yield that lasted from `given` to `back`, and returns whether the processor is contended.
     fn are_here(&mut self, given: Instant, back: Instant) -> bool {
         back - given > TURN
             && self
@@ -248,7 +257,7 @@ mod tests {
 
     use super::*;
 
-    /// How often [`keep_awake`] wants to be polled, at most `most` times, when `activities` have arrived one by one.
+    /// Returns how often [`keep_awake`] asks to be polled after `activities` arrivals in a row. Counts up to `most`.
     fn polls(runtime: &LocalRuntime, activities: u32, most: u32) -> u32 {
         runtime.block_on(async move {
             let mut future = std::pin::pin!(keep_awake(Duration::from_secs(3600)));
@@ -288,8 +297,8 @@ mod tests {
 
     #[test]
     fn after_activities_in_a_row_it_looks_again_and_again() {
-        // It may rest when it has company, and a slow machine may let more than the silence pass between two
-        // activities: it sleeps at once then, and one of many attempts is enough.
+        // The task rests if the processor is contended, and on a slow machine more than `SILENCE` may pass between two
+        // activities. In both cases the task sleeps at once, so one success in many attempts is enough.
         assert!((0..1000).any(|_| polls(&runtime(), 2, 10) > 1));
     }
 

@@ -1,7 +1,7 @@
 //! The crew: the data threads of a process, which run each other's jobs.
 //!
 //! Each thread has a queue of the jobs that it has handed over. An idle thread takes the oldest job from another thread's
-//! queue. A thread takes its own jobs back if a whole iteration of its event loop passes in which no other thread takes one.
+//! queue. A thread takes its own jobs back if no other thread has taken a job during a whole iteration of its event loop.
 
 use std::cell::{Cell, OnceCell};
 use std::collections::VecDeque;
@@ -32,7 +32,7 @@ const HELP_SLICE: Duration = Duration::from_micros(50);
 /// How long a thread that is about to exit waits for the other threads.
 const LEAVE_WAIT: Duration = Duration::from_secs(1);
 
-/// The state of a thread that the other threads access. It is aligned so that no two members share a cache line.
+/// The state of a thread that the other threads access. The alignment keeps two members from sharing a cache line.
 #[derive(Default)]
 #[repr(align(128))]
 struct Member {
@@ -48,7 +48,7 @@ struct Member {
 }
 
 impl Member {
-    /// Returns the number of waiting jobs.
+    /// Appends `job` to the queue, and returns the number of waiting jobs.
     fn push(&self, kind: Kind, job: Job) -> usize {
         let mut jobs = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
         jobs.push_back((kind, job));
@@ -125,8 +125,8 @@ impl Crew {
         spawn_local(seat.help());
     }
 
-    /// Leaves the crew, and waits briefly for the other threads to leave too. The reason is that when a thread exits, the
-    /// kernel cancels the I/O that it has submitted for other threads.
+    /// Leaves the crew, and waits briefly for the other threads to leave too. The wait is needed because when a thread exits,
+    /// the kernel cancels the I/O that the thread has submitted for other threads.
     pub fn leave(&self) {
         let mut present = self.present.lock().unwrap_or_else(PoisonError::into_inner);
         *present = present.saturating_sub(1);
@@ -179,7 +179,7 @@ pub fn hands_over(kind: Kind, is_large: bool) -> bool {
     })
 }
 
-/// Queues `job` for a thread that has time for it, which may be this thread. Without a crew, the job runs at once.
+/// Queues `job` for the first thread that has time, which may be this thread. Without a crew, the job runs at once.
 pub fn hand_over(kind: Kind, job: Job) {
     SEAT.with(|seat| match seat.get() {
         Some(seat) => seat.hand_over(kind, job),
@@ -206,8 +206,10 @@ impl Seat {
         matches!(self.policy.get(), Policy::Large(_) | Policy::Always)
     }
 
-    /// Whether this thread is saturated. The time that other threads spend on its jobs counts as its load. Otherwise,
-    /// handing jobs over would end the saturation that caused it.
+    /// Whether this thread is saturated.
+    ///
+    /// Time that other threads spend on this thread's jobs counts as this thread's load. Otherwise, handing jobs over would
+    /// end the saturation that is the reason for handing them over.
     fn is_saturated(&self) -> bool {
         self.load.is_saturated(batch::recent(), || {
             let helped = Duration::from_nanos(self.own().helped_nanos.load(Relaxed));
@@ -229,7 +231,7 @@ impl Seat {
         }
     }
 
-    /// Runs this thread's own jobs while no other thread takes any, for up to half of the thread's time.
+    /// Runs this thread's own jobs while no other thread takes them, for up to half of this thread's time.
     async fn take_back(self: Rc<Self>) {
         loop {
             poll_fn(|cx| {
@@ -349,7 +351,7 @@ mod tests {
     use super::*;
     use crate::jobs::lend;
 
-    /// Hands a job over, and returns the thread that has run it.
+    /// Hands a job over, and returns the thread that ran the job.
     async fn runner() -> ThreadId {
         let (job, loan) = lend(None, |runner| Box::new(|| *runner = Some(thread::current().id())));
         hand_over(Kind::Data, job);

@@ -1,4 +1,4 @@
-//! Lends memory that cannot leave its thread, such as [`weft_buffer::Bytes`], to a job on another one.
+//! Lends memory whose owner cannot leave its thread, such as [`weft_buffer::Bytes`], to a job on another thread.
 #![expect(unsafe_code, reason = "a borrow that ends when another thread says so")]
 
 use std::cell::RefCell;
@@ -7,7 +7,7 @@ use std::ptr::NonNull;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
-/// What a job does with what it has borrowed.
+/// The closure that a job runs on the borrowed memory.
 pub type Work<'a> = Box<dyn FnOnce() + Send + 'a>;
 
 enum State {
@@ -31,7 +31,7 @@ impl SharedProgress {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replaces the state with `next` and returns the work, if that has not started.
+    /// If the work has not started, replaces the state with `next` and returns the work.
     fn take_work(&self, next: State) -> Option<Work<'static>> {
         let state = &mut self.lock().state;
         match std::mem::replace(state, next) {
@@ -43,7 +43,7 @@ impl SharedProgress {
         }
     }
 
-    /// Whether the work is running. If so, `waker` is woken at its end.
+    /// Whether the work is running. If so, `waker` is woken when the work ends.
     fn is_running(&self, waker: Option<&Waker>) -> bool {
         let mut progress = self.lock();
         progress.waker = waker.cloned();
@@ -51,11 +51,11 @@ impl SharedProgress {
     }
 }
 
-/// Work that any thread can run. Its [`Loan`] completes only if one does.
+/// Work that any thread can run. The job's [`Loan`] completes only after a thread has run the job.
 pub struct Job(SharedProgress);
 
 impl Job {
-    /// Runs the work, unless its loan has been dropped.
+    /// Runs the work, unless the loan has been dropped.
     pub fn run(self) {
         struct End(SharedProgress, State);
         impl Drop for End {
@@ -75,22 +75,24 @@ impl Job {
     }
 }
 
-/// Keeps what a job has borrowed, and returns it when the job has run. Dropping it cancels a job that has not started.
-/// What a running job has borrowed is freed after that job's end.
+/// A future that owns the value which a job borrows, and returns the value when the job has run.
+///
+/// Dropping the loan cancels a job that has not started. If the job is running, the value is freed after the job ends.
 #[must_use = "dropping a loan cancels its job"]
 pub struct Loan<K: 'static> {
     progress: SharedProgress,
-    /// From `Box::leak`. `None` once it has been returned.
+    /// The lent value, from `Box::leak`. `None` once the value has been returned.
     kept: Option<NonNull<K>>,
 }
 
 impl<K> Unpin for Loan<K> {}
 
-/// Makes a job of the work that `borrow` returns. The work may use those parts of `kept` that can cross threads, and
-/// leaves its results there.
+/// Creates a job from the work that `borrow` returns. The work may use the parts of `kept` that can cross threads, and stores
+/// its results in `kept`.
 pub fn lend<K>(kept: K, borrow: impl for<'a> FnOnce(&'a mut K) -> Work<'a>) -> (Job, Loan<K>) {
     let mut kept = NonNull::from(Box::leak(Box::new(kept)));
-    // SAFETY: nothing else reaches the value, and it is neither used nor freed while the work is waiting or running.
+    // SAFETY: this is the only reference to the value. The loan neither uses nor frees the value while the work is waiting or
+    // running.
     let work = borrow(unsafe { kept.as_mut() });
     let progress = SharedProgress(Arc::new(Mutex::new(Progress {
         state: State::Waiting(work),
@@ -117,7 +119,7 @@ impl<K> Future for Loan<K> {
             State::Panicked => panic!("a job has panicked on another thread"),
         }
         let kept = self.kept.take().expect("a loan is returned once");
-        // SAFETY: it is from `Box::leak`, and the work that borrowed it has been consumed.
+        // SAFETY: the pointer is from `Box::leak`, and the work that borrowed the value has been consumed.
         Poll::Ready(*unsafe { Box::from_raw(kept.as_ptr()) })
     }
 }
@@ -126,7 +128,7 @@ impl<K> Drop for Loan<K> {
     fn drop(&mut self) {
         let Some(kept) = self.kept.take() else { return };
         drop(self.progress.take_work(State::Done));
-        // SAFETY: it is from `Box::leak`, and this is called only when the work is neither waiting nor running.
+        // SAFETY: the pointer is from `Box::leak`, and `free` is called only when the work is neither waiting nor running.
         let free = move || drop(unsafe { Box::from_raw(kept.as_ptr()) });
         let waker = ORPHANS.try_with(|orphans| orphans.borrow().waker.clone());
         if self.progress.is_running(waker.ok().flatten().as_ref()) {
@@ -139,7 +141,7 @@ impl<K> Drop for Loan<K> {
     }
 }
 
-/// The loans of this thread that were dropped while their jobs ran, each with the call that frees it.
+/// The loans of this thread that were dropped while their jobs ran, each with the closure that frees the lent value.
 #[derive(Default)]
 struct Orphans {
     loans: Vec<(SharedProgress, Box<dyn FnOnce()>)>,
@@ -150,7 +152,7 @@ thread_local! {
     static ORPHANS: RefCell<Orphans> = RefCell::default();
 }
 
-/// Frees the orphans whose jobs have ended. `waker` is woken when another one has, also one that is orphaned later.
+/// Frees the orphans whose jobs have ended. `waker` is woken when the job of any remaining or future orphan ends.
 pub(super) fn free_orphans(waker: &Waker) {
     let ended: Vec<_> = ORPHANS.with_borrow_mut(|orphans| {
         orphans.waker = Some(waker.clone());
@@ -170,7 +172,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns a job that adds up `memory`, and meets `barrier` twice before it does.
+    /// Returns a job that waits twice at `barrier`, and then adds up `memory`.
     fn sum(memory: &Rc<[u8]>, barrier: &Arc<Barrier>) -> (Job, Loan<(Bytes, u8)>) {
         let barrier = Arc::clone(barrier);
         lend((Bytes::from_owner(Rc::clone(memory)), 0), |(bytes, sum)| {
