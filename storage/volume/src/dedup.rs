@@ -1,6 +1,7 @@
-//! De-duplication: the pass that fills a pool's store, and what it exchanges with the volumes (`docs/design/dedup.md`).
+//! De-duplication: the pass that fills a pool's store, and the types that it exchanges with volumes (`docs/design/dedup.md`).
 //!
-//! Nothing here is trusted. A pass only proposes matches, and each volume's engine decides what it shares.
+//! The results of a pass are not trusted. A pass only proposes matches, and each volume's engine decides which blocks to
+//! share.
 
 mod list;
 mod pass;
@@ -22,14 +23,14 @@ use list::Reader;
 
 pub use pass::{Outcome, Pass};
 
-/// A snapshot of a store, as a root names it.
+/// A root's reference to a snapshot of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreSnapshot {
     /// The store.
     pub volume: VolumeId,
     /// The snapshot.
     pub snapshot: SnapshotId,
-    /// Its UUID. After a recovery another snapshot could have its number.
+    /// The snapshot's UUID. After a recovery, another snapshot could have the same number.
     pub uuid: [u8; 16],
 }
 
@@ -55,12 +56,12 @@ impl StoreSnapshot {
     }
 }
 
-/// One version of one block of a volume. Its contents never change.
+/// One version of one block of a volume. The contents of a version never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version {
     /// The block.
     pub lba: Lba,
-    /// The sequence of its write.
+    /// The sequence of the write that created this version.
     pub sequence: Sequence,
 }
 
@@ -75,19 +76,19 @@ impl Version {
         }
     }
 
-    /// Undoes [`Self::from_numbers`].
+    /// Returns the LBA, epoch and counter: the inverse of [`Self::from_numbers`].
     #[must_use]
     pub fn numbers(self) -> [u64; 3] {
         [self.lba.0, self.sequence.epoch.0, self.sequence.counter]
     }
 }
 
-/// Where a block lies.
+/// Where a block is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// In its volume's bands.
+    /// In the bands of the block's own volume.
     Own {
-        /// Its length after compression.
+        /// The block's length after compression.
         stored_bytes: u32,
     },
     /// At this address of the store.
@@ -97,46 +98,46 @@ pub enum Place {
 /// A live block of a volume or of one of its snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ListedBlock {
-    /// Which block.
+    /// The block and its version.
     pub version: Version,
-    /// Where it lies.
+    /// Where the block is stored.
     pub place: Place,
 }
 
-/// Some of a volume's blocks.
+/// One page of the list of a volume's blocks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BlockPage {
-    /// Ascending.
+    /// The blocks, in ascending order.
     pub blocks: Vec<ListedBlock>,
-    /// Where the next page begins, unless this is the last.
+    /// The LBA at which the next page starts. `None` on the last page.
     pub next: Option<Lba>,
 }
 
-/// The blocks of one volume, wherever it is served. Each call returns `None` if its owner does not respond.
+/// Access to the blocks of one volume, on any node. Each call returns `None` if the volume's owner does not respond.
 pub trait Blocks {
-    /// Returns a page of them.
+    /// Returns the page of live blocks that starts at `from`.
     fn list(&self, from: Lba) -> LocalBoxFuture<'static, Option<BlockPage>>;
 
     /// Returns the fingerprints of up to [`FINGERPRINTS_MAX`](weft_proto::dedup::FINGERPRINTS_MAX) blocks, with 0 for each
-    /// that is gone.
+    /// version that no longer exists.
     fn fingerprints(&self, versions: Vec<Version>) -> LocalBoxFuture<'static, Option<Vec<u64>>>;
 
-    /// Returns the contents of up to [`CONTENTS_MAX`](weft_proto::dedup::CONTENTS_MAX) blocks, with no bytes for each that
-    /// is gone.
+    /// Returns the contents of up to [`CONTENTS_MAX`](weft_proto::dedup::CONTENTS_MAX) blocks, with an empty buffer for each
+    /// version that no longer exists.
     fn read(&self, versions: Vec<Version>) -> LocalBoxFuture<'static, Option<Vec<Bytes>>>;
 }
 
-/// The limits of a piece of background work.
+/// The limits of a background task.
 pub struct Duty<'a> {
-    /// Admits its steps.
+    /// Decides when each step of the task may start.
     pub pace: &'a dyn Pace,
-    /// It stops early once this returns `false`.
+    /// The task stops early once this returns `false`.
     pub is_wanted: &'a dyn Fn() -> bool,
-    /// The memory for its lists.
+    /// The memory that the task may use for its lists.
     pub memory_bytes: usize,
 }
 
-/// Runs `work`, which handles so many `blocks`, as one step.
+/// Runs `work` as one step of `pace`, and charges the step with `blocks` blocks.
 pub async fn paced<T>(pace: &dyn Pace, blocks: usize, work: impl Future<Output = T>) -> T {
     let started = pace.start_step().await;
     let output = work.await;
@@ -160,7 +161,7 @@ pub(crate) async fn matches_of(volume: VolumeId, store: Rc<dyn Base>) -> Result<
 }
 
 impl Matches {
-    /// Returns up to `count` blocks, each with a block of the store. Returns none at the end.
+    /// Returns up to `count` matches, each a block of the volume and its address in the store. Empty at the end of the list.
     pub(crate) async fn take(&mut self, count: usize) -> Result<Vec<(Version, Lba)>, VolumeError> {
         let mut matches = Vec::new();
         while matches.len() < count

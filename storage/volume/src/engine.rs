@@ -7,10 +7,10 @@
 //!  at open: recovery (scan, replay, re-append), then one takeover command
 //! ```
 //!
-//! The engine runs on one thread, as tasks on [`crate::seams::Env::spawn`]. The tasks share a `Core`, which has the
-//! volume's identity, state, bands and map, and one state struct for each component: `write`, `read`, `checkpoint`,
-//! `compaction`, `recovery`, `rebuild`, `scrub`, `snapshots`, `base` and `sharing`, and the smaller `health`, `lease`, `space` and `tiers`. The fields of each
-//! struct are private to its module. Other components use what that module's root exports.
+//! The engine runs on one thread, as tasks on [`crate::seams::Env::spawn`]. The tasks share a `Core`, which has the volume's
+//! identity, state, bands and map, and one state struct for each component: `write`, `read`, `checkpoint`, `compaction`,
+//! `recovery`, `rebuild`, `scrub`, `snapshots`, `base` and `sharing`, and the smaller `health`, `lease`, `space` and `tiers`.
+//! The fields of each struct are private to its module. Other components use what that module's root exports.
 //!
 //! The engine does not fence other owners, monitor drives or assign volumes. `incarnation` does that, and opens an
 //! engine under an [`EpochGrant`] once the previous owner is fenced. `docs/design/engine.md` has the reasons.
@@ -71,16 +71,18 @@ pub struct Engine(pub(crate) Rc<Core>);
 /// The result of quiescing, which a planned move hands to the next owner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Quiesced {
-    /// The last stripe of the epoch. The root covers every stripe up to it.
+    /// The last stripe of the epoch. The root covers every stripe up to and including this stripe.
     pub last: StripeNumber,
-    /// Chunks that a write of this epoch may still reach.
+    /// Chunks in doubt: a write of this epoch may still reach them.
     pub unsettled: Vec<ChunkAddress>,
 }
 
 impl Engine {
-    /// Opens the volume under `grant`: creates it if it has no root, loads the root after a clean hand-over, and
-    /// otherwise recovers `grant.recover`. The writer of the recovered epoch must already be fenced on at least n − m
-    /// drives of each of its bands. The engine serves as soon as this returns.
+    /// Opens the volume under `grant`: creates it if it has no root, loads the root after a clean hand-over, and otherwise
+    /// recovers `grant.recover`.
+    ///
+    /// The writer of the recovered epoch must already be fenced on at least n − m drives of each of its bands. The engine
+    /// serves as soon as this returns.
     ///
     /// Nothing of the new epoch counts before its first root is committed. After a crash or an error in here, open
     /// again **under a new epoch**, because an epoch assigns each stripe number and sequence once. The same grant may
@@ -106,13 +108,13 @@ impl Engine {
         lease::is_valid(&self.0)
     }
 
-    /// Tries to move the lease to other drives. Call it periodically while the engine has been without a lease for
-    /// longer than a lease check may be late.
+    /// Tries to move the lease to other drives. Call this periodically once the engine has been without a lease for longer
+    /// than a late lease check can explain.
     pub fn seek_lease(&self) {
         lease::seek_other_drives(&self.0);
     }
 
-    /// Completes when the engine has stopped because its epoch has ended or a drive refused it.
+    /// Completes when the engine has stopped because its epoch has ended or a drive has fenced it.
     pub async fn fenced(&self) {
         loop {
             let changed = self.0.changed.changed();
@@ -124,7 +126,9 @@ impl Engine {
     }
 
     /// Completes when the engine has stopped in a way that a new epoch may repair: fenced, aborted or quiesced. Returns
-    /// whether the engine was fenced. An engine that has met a format of a newer release would meet the format again.
+    /// whether the engine was fenced.
+    ///
+    /// Never completes if the engine has met a format of a newer release, because a new epoch would meet that format again.
     #[doc(hidden)]
     pub async fn needs_new_epoch(&self) -> bool {
         loop {
@@ -137,7 +141,7 @@ impl Engine {
         }
     }
 
-    /// Whether the engine has stopped for good, and so completes no command and submits no write.
+    /// Whether the engine has stopped permanently, and so completes no command and submits no write.
     #[doc(hidden)]
     #[must_use]
     pub fn has_stopped(&self) -> bool {
@@ -158,9 +162,10 @@ impl Engine {
         }
     }
 
-    /// Prepares a planned move or a clean stop: finishes commands in flight, refuses new ones ([`NotReady`]), publishes
-    /// a final root and returns what to hand over. The engine serves nothing afterwards. After an error, the next owner
-    /// takes over as it would from a dead one.
+    /// Prepares a planned move or a clean stop: finishes commands in flight, refuses new commands ([`NotReady`]), publishes a
+    /// final root and returns the state to hand over.
+    ///
+    /// The engine serves nothing afterwards. After an error, the next owner takes over as if this owner had died.
     ///
     /// [`NotReady`]: weft_block::BlockError::NotReady
     pub fn quiesce(&self) -> LocalBoxFuture<'_, Result<Quiesced, VolumeError>> {
@@ -187,8 +192,10 @@ impl Engine {
         Ok(Quiesced { last, unsettled })
     }
 
-    /// Stops at once, as a crash would, and publishes nothing. Pending commands fail with [`NotReady`], except that writes
-    /// with a part on its way to the drives fail with [`Unknown`], because a replay of the log may still apply them.
+    /// Stops at once, as a crash would, and publishes nothing.
+    ///
+    /// Pending commands fail with [`NotReady`]. Writes of which a part is in flight to the drives fail with [`Unknown`]
+    /// instead, because a replay of the log may still apply them.
     ///
     /// [`NotReady`]: weft_block::BlockError::NotReady
     /// [`Unknown`]: weft_block::BlockError::Unknown
@@ -198,9 +205,11 @@ impl Engine {
         }
     }
 
-    /// Prepares a deletion or a surrender: stops as [`Self::abort`] does, then waits up to `limit` for all submitted writes to
-    /// complete. Returns the chunks that a write may still reach, because it is outstanding or its outcome is unknown.
-    /// They must not be reused before this incarnation is fenced on their drives.
+    /// Prepares a deletion or a surrender: stops as [`Self::abort`] does, then waits up to `limit` for all submitted writes
+    /// to complete.
+    ///
+    /// Returns the chunks that a write may still reach, because the write is in flight or its outcome is unknown. These
+    /// chunks must not be reused before this incarnation is fenced on their drives.
     pub async fn abort_and_drain(&self, limit: Duration) -> Vec<ChunkAddress> {
         self.abort();
         if planted(Bug::DeleteDoesNotDrain) {
@@ -228,10 +237,11 @@ impl Engine {
     }
 
     /// Rebuilds one column of a sealed band into a new chunk on another drive, and installs that chunk as the column.
+    ///
     /// Every shard that the other columns can verify is rebuilt byte for byte. Reads continue, and use the new chunk
-    /// afterwards. Only the last step changes anything: an error changes nothing, and the next attempt takes another
-    /// chunk. The rebuild stops between two steps when the engine stops. The future may be dropped; its chunk then
-    /// stays allocated until the epoch ends.
+    /// afterwards. Only the last step changes anything: an error changes nothing, and the next attempt takes another chunk.
+    /// The rebuild stops between two steps when the engine stops. The future may be dropped; its chunk then stays allocated
+    /// until the epoch ends.
     ///
     /// The caller chooses which column to rebuild when, and retries after an error.
     ///
@@ -251,6 +261,7 @@ impl Engine {
     }
 
     /// Verifies every shard of the closed stripes of a band, headers and parity included, and repairs what is damaged.
+    ///
     /// The band may still take appends. The future may be dropped; a repair that has started then goes on.
     ///
     /// # Errors
@@ -260,7 +271,7 @@ impl Engine {
         scrub::scrub_band(&self.0, band, None).boxed_local()
     }
 
-    /// Does [`Self::scrub_band`], and starts each batch of reads only when `pace` allows.
+    /// Like [`Self::scrub_band`], but starts each batch of reads only when `pace` allows.
     pub fn scrub_band_paced(
         &self,
         band: BandId,
@@ -285,8 +296,9 @@ impl Engine {
         self.0.health.slow.found()
     }
 
-    /// Tells the engine which drives the cluster map marks slow. Stripes skip them while 1 + m other columns remain. The
-    /// engine probes each drive that is new in the set, and lists it in [`Self::slow_drives`] while it is slow.
+    /// Tells the engine which drives the cluster map marks slow. Stripes skip these drives while 1 + m other columns remain.
+    ///
+    /// The engine probes each drive that is new in the set, and lists the drive in [`Self::slow_drives`] while it is slow.
     pub fn set_avoided_drives(&self, drives: BTreeSet<DriveId>) {
         health::set_avoided(&self.0, drives);
     }
@@ -303,8 +315,8 @@ impl Engine {
         self.0.health.damage.take_bands()
     }
 
-    /// Tells the engine whether the pool is low on space. If it is, the engine reclaims garbage without waiting until
-    /// its own band request is refused.
+    /// Tells the engine whether the pool is low on space. If so, the engine reclaims garbage without waiting until its own
+    /// request for a band is refused.
     pub fn set_tight(&self, tight: bool) {
         self.0.map().survey_closely(tight);
         if self.0.space.set_low(tight) {
@@ -333,7 +345,7 @@ impl Engine {
         }
     }
 
-    /// Sets what roots say of the volume. A change is published in the background.
+    /// Sets the description of the volume that roots record. A change is published in the background.
     pub fn describe(&self, description: Description) {
         checkpoint::describe(&self.0, description);
     }

@@ -1,8 +1,8 @@
-//! Where one block lies: the value of the page map.
+//! The location of one block: the value type of the page map.
 //!
-//! All rows of a stripe hold one shard each of the same code word, and shard indices follow the columns from
-//! `start` in cyclic order. So (band, row, start, w, skipped) is all that a degraded read needs, and a map
-//! entry never has to name the stripe's first row or depth.
+//! Each row of a stripe is one code word, with a block from every shard. Shard indices follow the columns from `start` in
+//! cyclic order. So (band, row, start, w, skipped) is all that a degraded read needs, and a map entry does not have to store
+//! the stripe's first row or depth.
 
 use weft_buffer::Bytes;
 use weft_proto::band::Geometry;
@@ -16,43 +16,43 @@ use crate::format::packing::Packing;
 pub struct ColumnSet(pub u32);
 
 impl ColumnSet {
-    /// No column.
+    /// The empty set.
     pub const NONE: Self = Self(0);
 
-    /// Whether `column` is in it.
+    /// Whether `column` is in the set.
     #[must_use]
     pub fn contains(self, column: u8) -> bool {
         self.0 >> column & 1 == 1
     }
 
-    /// With `column` added.
+    /// Returns the set with `column` added.
     #[must_use]
     pub fn with(self, column: u8) -> Self {
         Self(self.0 | 1 << column)
     }
 
-    /// How many.
+    /// Returns the number of columns in the set.
     #[must_use]
     pub fn count(self) -> u8 {
         self.0.count_ones() as u8
     }
 }
 
-/// Which columns a stripe lies on.
+/// The columns that a stripe occupies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Shape {
     /// Column of shard 0.
     pub start: u8,
     /// Data shards, 1 …= k.
     pub w: u8,
-    /// Columns passed over because their drive was not in service when the stripe was written. Fits 24 bits:
-    /// a band has at most 20 columns.
+    /// Columns that were skipped because their drives were not in service when the stripe was written. The set fits in 24
+    /// bits, because a band has at most 20 columns.
     pub skipped: ColumnSet,
 }
 
 impl Shape {
-    /// Whether a stripe of this shape fits a band of `geometry`: everything that is read from a drive is asked
-    /// this once, before the other methods are used.
+    /// Whether a stripe of this shape fits a band of `geometry`. Check every shape that is read from a drive with this method
+    /// before using the other methods.
     #[must_use]
     pub fn fits(self, geometry: Geometry) -> bool {
         let n = geometry.n();
@@ -65,7 +65,7 @@ impl Shape {
             && self.w + geometry.m <= n - self.skipped.count()
     }
 
-    /// The columns of shards 0 … w+m−1, in that order.
+    /// Returns the columns of shards 0 … w+m−1, in that order.
     pub fn columns(self, geometry: Geometry) -> impl Iterator<Item = u8> {
         let n = geometry.n();
         (0..n)
@@ -74,7 +74,7 @@ impl Shape {
             .take(usize::from(self.w + geometry.m))
     }
 
-    /// The shard on `column`, if the stripe has one there.
+    /// Returns the index of the shard on `column`, or `None` if the stripe has no shard there.
     #[must_use]
     pub fn shard_index(self, geometry: Geometry, column: u8) -> Option<u8> {
         self.columns(geometry)
@@ -83,9 +83,9 @@ impl Shape {
     }
 }
 
-/// What the page map knows of a 4 KiB block that has data: where it lies, which version of it that is, and its
-/// checksum. A block without data (never written, all zeroes, trimmed) has no entry, or a tombstone that carries
-/// only a sequence.
+/// The page map's entry for a 4 KiB block that has data: the block's location, version and checksum.
+///
+/// A block without data (never written, all zeroes, or trimmed) has no entry, or a tombstone that carries only a sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MapEntry {
     /// The band.
@@ -94,35 +94,36 @@ pub struct MapEntry {
     pub row: u32,
     /// The block's column, 0 … n−1.
     pub column: u8,
-    /// Column of shard 0 of its stripe.
+    /// Column of shard 0 of the block's stripe.
     pub start: u8,
-    /// Data shards of its stripe, 1 …= k.
+    /// Data shards of the block's stripe, 1 …= k.
     pub w: u8,
-    /// Columns that its stripe passed over.
+    /// Columns that the block's stripe skipped.
     pub skipped: ColumnSet,
-    /// Given to the block at its first write and kept by every copy; the highest wins.
+    /// The block's version: assigned by the host's write, and kept by every copy. The highest sequence wins.
     pub sequence: Sequence,
-    /// [`crate::format::checksum::block_crc`] of its stored bytes.
+    /// The [`crate::format::checksum::block_crc`] of the block's stored bytes.
     pub crc: u32,
-    /// Where it lies in its row, if it is compressed.
+    /// The block's position within its row, if the block is compressed.
     pub packing: Packing,
 }
 
 impl MapEntry {
-    /// Whether both say the same place, whatever version lies there.
+    /// Whether both entries point to the same location, regardless of their versions.
     #[must_use]
     pub fn same_place(&self, other: &Self) -> bool {
         (self.band, self.row, self.column, self.packing.offset)
             == (other.band, other.row, other.column, other.packing.offset)
     }
 
-    /// Returns its stored bytes among `rows` of its column, which start at row `first` and include it.
+    /// Returns the block's stored bytes from `rows`: rows of the block's column that start at row `first` and include the
+    /// block.
     pub(crate) fn stored_in(&self, rows: &Bytes, first: u32) -> Bytes {
         let (row, bytes) = ((self.row - first) as usize * BLOCK_BYTES, self.packing.bytes());
         rows.slice(row + bytes.start..row + bytes.end)
     }
 
-    /// The columns of the stripe around it.
+    /// Returns the shape of the block's stripe.
     #[must_use]
     pub fn shape(&self) -> Shape {
         Shape {

@@ -1,4 +1,4 @@
-//! What can be set of an engine, with the defaults it has otherwise.
+//! The settings of an engine, and their defaults.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,76 +11,82 @@ use weft_proto::units::MIB;
 use crate::format::header::HeaderKey;
 use crate::map::MapSettings;
 
-/// Who the engine works for.
+/// Identifies the cluster and the volume that an engine serves.
 #[derive(Clone, Debug)]
 pub struct VolumeIdentity {
-    /// The cluster, in every header.
+    /// The cluster, which every header names.
     pub cluster: ClusterId,
     /// The cluster's key, from the drive labels.
     pub key: HeaderKey,
-    /// The volume's name, kept in the root so that drives alone tell what they hold.
+    /// The volume's name. The root records the name, so that the volume can be identified from the drives alone.
     pub name: String,
 }
 
-/// What roots say of a volume, so that it can be recovered from the drives alone. An engine that has one writes roots of
-/// version 4, which needs cluster level 3.
+/// The description of a volume that roots record, so that the volume can be recovered from the drives alone.
+///
+/// An engine that has a description writes roots of version 4, which need cluster level 3.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Description {
     /// The volume's present name.
     pub name: String,
-    /// The rest of what the metadata service knows of the volume. The engine does not interpret it.
+    /// The metadata service's other data about the volume. The engine does not interpret the record.
     pub record: Vec<u8>,
 }
 
-/// Limits and times of one engine.
+/// The limits and timeouts of one engine.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
     /// The codec of new writes, until [`Engine::set_compression`](crate::engine::Engine::set_compression).
     pub compression: Compression,
-    /// Host stripes in flight. Few make stripes wide at depth, many use fast drives better. Guessed.
+    /// The most host stripes in flight. A low limit makes stripes wide at high queue depth, and a high limit uses fast drives
+    /// better. Guessed.
     pub stripes_in_flight_max: usize,
-    /// Stripes in flight of compaction, checkpoints and recovery.
+    /// The most stripes in flight for compaction, checkpoints and recovery.
     pub internal_stripes_in_flight_max: usize,
-    /// A column that has not answered a write for this long, in which this process ran, is passed over. A guess between
-    /// the slowest healthy flush and what a host notices.
+    /// Stripes skip a column that has not completed a write for this long. Only time in which this process ran counts.
+    ///
+    /// Guessed: longer than the slowest healthy flush, and shorter than a delay that a host notices.
     pub stall: Duration,
-    /// A read that has not been answered for this long is reconstructed from other columns.
+    /// A read that has not completed after this long is reconstructed from other columns.
     pub read_stall: Duration,
-    /// How long a drive that failed or stalled is left alone before it is probed.
+    /// How long the engine waits before it probes a drive that has failed or stalled.
     pub suspect: Duration,
-    /// How often a wait for the lease, a band or a drive looks again.
+    /// The polling interval while the engine waits for the lease, a band or a drive.
     pub retry: Duration,
-    /// Bytes written to drives between two checkpoints. Bounds what a takeover scans.
+    /// Bytes written to drives between two checkpoints. This bounds the scan of a takeover.
     pub log_budget_bytes: u64,
-    /// Largest chunk asked for. Volumes start with 1 MiB and grow.
+    /// The largest chunk size that the engine requests. Volumes start with chunks of 1 MiB, and move to larger chunks.
     pub chunk_size_max: ChunkSize,
-    /// Unopened bands that a fast writer holds.
+    /// The most unopened bands that a fast writer holds in advance.
     pub bands_ahead_max: u32,
-    /// Whether a volume holds only the band of its root until it is written.
+    /// Whether a volume holds only the band of its root until the first write.
     pub starts_with_one_band: bool,
-    /// How much garbage is left lying while nobody needs its space.
+    /// How much garbage a volume may keep while the space is not needed.
     pub garbage_max: GarbageMax,
-    /// How long a write waits for compaction to find space in a full pool before it fails with Capacity Exceeded: well
-    /// below the 30 s after which a Linux host gives a command up. A pool that reports progress extends it.
+    /// How long a write waits for compaction to free space in a full pool, before the write fails with Capacity Exceeded.
+    ///
+    /// This is well below the 30 s after which a Linux host times a command out. The wait is extended while the pool reports
+    /// progress.
     pub space_wait: Duration,
-    /// Blocks that compaction reads at once, while it writes as many.
+    /// The number of blocks that compaction reads in one batch, while it writes as many.
     pub compaction_blocks: usize,
     /// Whether scattered ranges that hosts scan repeatedly are rewritten in order.
     pub rewrites_scanned: bool,
-    /// Page map: cache and merges.
+    /// The settings of the page map's cache and merges.
     pub map: MapSettings,
     /// The tier that takes small writes and the page map, if the volume has one in this epoch.
     pub fast_tier: Option<FastTier>,
-    /// A volume destages unasked above so many bands in the fast tier, since each is a line in every root.
+    /// With more bands than this in the fast tier, a volume destages without being asked, because every root lists every
+    /// band.
     pub fast_bands_max: usize,
 }
 
 /// The fast tier of a volume (`docs/design/tiers.md`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FastTier {
-    /// The geometry of its bands.
+    /// The geometry of the tier's bands.
     pub geometry: Geometry,
-    /// The classes of its drives, by which the bands of earlier epochs are recognised.
+    /// The classes of the tier's drives. They identify the tier's bands from earlier epochs.
     pub classes: BTreeSet<DriveClass>,
 }
 
@@ -109,28 +115,33 @@ impl Default for Settings {
     }
 }
 
-/// Shares of dead blocks in the sealed bands above which compaction starts unasked. The space it wins is nobody's need
-/// yet, and the longer a block is left, the likelier it is dead when its band's turn comes.
+/// The shares of dead blocks in the sealed bands above which compaction starts without being asked.
+///
+/// Waiting pays while the space is not needed: the later a band is compacted, the more of its blocks are dead.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct GarbageMax {
-    /// While hosts fill bands, and the pool has space: at three quarters hardly anything in a band lives when it is
-    /// emptied.
+    /// The share while hosts are filling bands and the pool has space. At three quarters, a band has hardly any live blocks
+    /// when it is emptied.
     pub busy: f64,
-    /// Once hosts have filled none for a while, or the pool is tight, or the bands are very many: what lies there is
-    /// rebuilt with the rest when a drive is lost, looks like used space to whoever watches the pool, and every band is
-    /// a line in every root.
+    /// The share once hosts have filled no band for a while, or the pool is low on space, or the volume has very many bands.
+    ///
+    /// Garbage has costs: it is rebuilt with the live data when a drive is lost, it appears as used space in the pool, and
+    /// every root lists every band.
     pub settled: f64,
-    /// Once hosts have filled none for a while and the pool is tight: it may be all the space that another volume
-    /// needs.
+    /// The share once hosts have filled no band for a while and the pool is low on space. The garbage may be all the space
+    /// that another volume needs.
     pub wanted: f64,
 }
 
-/// Sealed bands beyond which a busy volume keeps no more garbage than any other. A guess: a root of so many has 1 to 2
-/// MB, a hundredth of what is written between two of them, and is far from the longest that can be written.
+/// With more sealed bands than this, a busy volume keeps no more garbage than an idle volume.
+///
+/// Guessed: a root that lists this many bands has 1 to 2 MB. That is a hundredth of the data written between two roots, and
+/// far below the largest root that can be written.
 const BUSY_BANDS_MAX: usize = 1 << 16;
 
 impl GarbageMax {
-    /// The share that counts for a volume of so many sealed bands.
+    /// Returns the share that applies to a volume with `bands` sealed bands. `tight` means that the pool is low on space, and
+    /// `quiet` that hosts have filled no band for a while.
     pub(crate) fn now(self, tight: bool, quiet: bool, bands: usize) -> f64 {
         match (tight, quiet) {
             (false, false) if bands <= BUSY_BANDS_MAX => self.busy,
@@ -139,7 +150,7 @@ impl GarbageMax {
         }
     }
 
-    /// One share at all times.
+    /// Returns limits that apply `share` in every situation.
     #[must_use]
     pub fn always(share: f64) -> Self {
         Self {

@@ -5,8 +5,8 @@
 //! told apart like any other data. See `docs/design/block-checksum.md`.
 //!
 //! The checksum detects every burst of up to 32 bits, and up to three flipped bits anywhere in a payload of any length that
-//! occurs. It misses one in 2^32 of other changes (one in 2^31 between blocks that end with their own crc32c). It does not
-//! resist crafted collisions. A guest gains nothing by crafting one: the blocks are the guest's own, and can be confused
+//! Weft writes. It misses one in 2^32 of other changes (one in 2^31 between blocks that end with their own crc32c). It does
+//! not resist crafted collisions. A guest gains nothing from a collision: the blocks are the guest's own, and can be confused
 //! only if a drive has lost or misplaced a write.
 
 mod fold;
@@ -69,9 +69,10 @@ fn identity_crc(writer: VolumeId, lba: Lba, sequence: Sequence) -> u32 {
     crc32_iscsi(&identity)
 }
 
-/// The polynomial, without x^32. Like Castagnoli's, it is (x + 1) times a primitive polynomial of degree 31, so it detects
-/// the same errors (P. Koopman, "32-Bit Cyclic Redundancy Codes for Internet Applications", 2002, lists it as 0xC9D204F5).
-/// It was chosen because no catalogue of CRCs lists a use of it.
+/// The polynomial, without x^32. It was chosen because no catalogue of CRCs lists a use of it.
+///
+/// Like Castagnoli's polynomial, it is (x + 1) times a primitive polynomial of degree 31, and so detects the same errors. P.
+/// Koopman, "32-Bit Cyclic Redundancy Codes for Internet Applications", 2002, lists it as 0xC9D204F5.
 const POLYNOMIAL: u32 = 0x93a4_09eb;
 
 /// The CRC is reflected, and has the usual initial value and final XOR of all ones.

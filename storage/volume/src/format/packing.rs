@@ -1,7 +1,7 @@
-//! Where the blocks of a stripe lie in its data shards when some of them are compressed.
+//! The layout of a stripe's blocks in its data shards when some blocks are compressed.
 //!
-//! Blocks follow each other without a gap. A compressed block may cross a row, and never a shard. In each shard the
-//! uncompressed blocks come first, so each of them is one whole row, as in any other stripe.
+//! Blocks follow each other without a gap. A compressed block may cross a row boundary, but never a shard boundary. In each
+//! shard the uncompressed blocks come first, so each uncompressed block is one whole row, as in any other stripe.
 
 use std::ops::Range;
 
@@ -11,15 +11,15 @@ use weft_proto::units::BLOCK_BYTES;
 /// Offsets and lengths of compressed blocks are multiples of this, which is also the block size of AES.
 pub const UNIT_BYTES: usize = 16;
 
-/// Units of a row.
+/// The number of units in a row.
 pub const ROW_UNITS: u64 = (BLOCK_BYTES / UNIT_BYTES) as u64;
 
-/// The part of its row, and perhaps of the next one, that a block takes. The default is one whole row.
+/// The part of a row that a block occupies. The block may extend into the next row. The default is one whole row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Packing {
-    /// Its start in the row, in units.
+    /// The block's offset in the row, in units.
     pub offset: u8,
-    /// Its length in units, or 0 for an uncompressed block.
+    /// The block's length in units, or 0 for an uncompressed block.
     pub units: u8,
 }
 
@@ -30,14 +30,14 @@ impl Packing {
         self.units != 0
     }
 
-    /// Returns its stored bytes, counted from the start of its row.
+    /// Returns the range of the block's stored bytes, counted from the start of its row.
     #[must_use]
     pub fn bytes(self) -> Range<usize> {
         let start = usize::from(self.offset) * UNIT_BYTES;
         start..start + length(self.units)
     }
 
-    /// Returns the number of rows that it touches: 1 or 2.
+    /// Returns the number of rows that the block touches: 1 or 2.
     #[must_use]
     pub fn rows(self) -> u32 {
         1 + u32::from(self.bytes().end > BLOCK_BYTES)
@@ -50,7 +50,7 @@ impl Packing {
     }
 }
 
-/// Returns the bytes of a block of so many [`Packing::units`].
+/// Returns the length in bytes of a block with this value of [`Packing::units`].
 fn length(units: u8) -> usize {
     match units {
         0 => BLOCK_BYTES,
@@ -58,19 +58,19 @@ fn length(units: u8) -> usize {
     }
 }
 
-/// Where a block lies in its stripe.
+/// The position of a block in its stripe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
-    /// Its data shard.
+    /// The index of the block's data shard.
     pub shard: u8,
-    /// The payload row of that shard in which it starts.
+    /// The payload row of that shard in which the block starts.
     pub depth: u8,
-    /// The rest.
+    /// The block's offset in that row, and its length.
     pub packing: Packing,
 }
 
 impl Position {
-    /// Returns its stored bytes, counted from the start of its shard's payload.
+    /// Returns the range of the block's stored bytes, counted from the start of its shard's payload.
     #[must_use]
     pub fn bytes(self) -> Range<usize> {
         let (row, bytes) = (usize::from(self.depth) * BLOCK_BYTES, self.packing.bytes());
@@ -78,8 +78,8 @@ impl Position {
     }
 }
 
-/// Returns the shard of each block of these `lengths`, when shards of `d` rows are filled one after the other. Leaving
-/// a block out never moves a later one to a later shard.
+/// Returns the shard of each block of these `lengths`, when shards of `d` rows are filled one after the other. Leaving a
+/// block out never moves a later block to a later shard.
 pub(crate) fn fill(d: u32, lengths: impl Iterator<Item = usize>) -> impl Iterator<Item = u8> {
     lengths.scan((0_u8, 0), move |(shard, used), length| {
         if *used + length > d as usize * BLOCK_BYTES {
@@ -90,8 +90,8 @@ pub(crate) fn fill(d: u32, lengths: impl Iterator<Item = usize>) -> impl Iterato
     })
 }
 
-/// Returns the positions of blocks, each given as its shard and its [`Packing::units`]. Returns `None` unless they obey
-/// the rules of this module, and fit `w` shards of `d` rows.
+/// Returns the positions of blocks, each given as its shard and its [`Packing::units`]. Returns `None` unless the blocks
+/// follow the layout rules of this module, and fit in `w` shards of `d` rows.
 pub(crate) fn positions(w: u8, d: u16, blocks: impl Iterator<Item = [u8; 2]>) -> Option<List<Position>> {
     let (mut positions, mut current, mut used) = (List::new(), 0, 0);
     for [shard, units] in blocks {

@@ -1,11 +1,13 @@
-//! An estimate of the references that are dead already, by band: what compaction chooses its victims by.
+//! An estimate of the dead references to each band, by which compaction chooses its victims.
 //!
-//! A write does not look up what it supersedes, because that could wait for a map page; the superseded entry is given
-//! back when a merge meets both, which for the oldest run is seldom. Until then the band counts hide which bands are
-//! full of garbage. So when a run is written, a sample of its records is looked up in the older runs and stands for the
-//! rest: many of those that memory can answer, a few of those that take a read.
+//! A write does not look up the entry that it supersedes, because the lookup could wait for a map page. The old entry is
+//! subtracted from its band's count only when a merge meets both entries, which is rare for the oldest run. Until then the
+//! counts hide which bands are full of garbage. So when a run is written, a sample of its records is looked up in the older
+//! runs, and the result is extrapolated. Sampled lookups that the cache can serve are all made; lookups that need a read are
+//! sampled further.
 //!
-//! It is for choosing. Whether a band may be freed is decided by [`BandCounts`], which are never too low.
+//! The estimate only guides the choice of victims. [`BandCounts`], which are never too low, decide whether a band may be
+//! freed.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -22,30 +24,32 @@ use super::pages::Pages;
 use super::slot::{Cell, Slot, Slots};
 use super::{PageMap, Run, run};
 
-/// The tag of the root's section. It is even, since a reader can do without it.
+/// The tag of the root's section. The tag is even, because a reader may ignore the section.
 pub(crate) const GARBAGE_TAG: u16 = 24;
 
-/// Of so many blocks of a run one is looked up, while there is space, and where it is short: a lookup costs a tenth of what
-/// it costs to write a block.
+/// One in this many blocks of a run is looked up. `SAMPLE_CLOSELY_EVERY` applies when the pool is low on space. A lookup
+/// costs a tenth as much as writing a block.
 const SAMPLE_EVERY: usize = 16;
 const SAMPLE_CLOSELY_EVERY: usize = 4;
-/// Of so many lookups that would have to read one does, while there is space. Where space is short every one does: a
-/// victim that was chosen wrongly costs a thousand lookups.
+/// Of the lookups that need a read and are not worth a read by themselves, one in this many is made.
+///
+/// When the pool is low on space, every lookup is worth a read, because a badly chosen victim costs as much as a thousand
+/// lookups.
 const READ_EVERY: usize = 2;
-/// A lookup that stands for so many blocks always reads. So does one whose blocks the cache can keep.
+/// A lookup that represents this many blocks is worth a read. So is any lookup while the cache has room for its map blocks.
 const WORTH_A_READ: f64 = 64.0;
-/// Places of a range of zeroes that are looked up.
+/// The most LBAs that are looked up in one range of zeroes.
 const SAMPLES_PER_RANGE: u64 = 64;
-/// Records of a run that are looked up, about. A sample says no more of a large run than of a small one, and a
-/// checkpoint waits for it.
+/// The approximate limit on the lookups for one run. A large run needs no larger sample than a small run, and a checkpoint
+/// waits for the lookups.
 const LOOKUPS_MAX: usize = 1 << 15;
-/// Lookups that read because they are worth it. After so many the others are read for by those that stand for them.
+/// The most lookups for one run that count as worth a read. Further lookups that need a read are sampled by `READ_EVERY`.
 const READS_MAX: usize = 1 << 13;
 
-/// Lookups that read their map blocks together.
+/// The number of lookups whose map blocks are read together.
 const BATCH_LOOKUPS: usize = 512;
 
-/// Dead references by band. A band that is not listed has none, as far as is known.
+/// The estimated number of dead references, by band. A band that is not listed has no known dead references.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Garbage(BTreeMap<BandId, f64>);
 
@@ -54,7 +58,7 @@ impl Garbage {
         self.0.get(&band).copied().unwrap_or(0.0)
     }
 
-    /// Enters what a new run supersedes.
+    /// Adds the references that a new run supersedes, as estimated by `survey`.
     pub(crate) fn add(&mut self, survey: &Survey) {
         for (sample, scale) in [(&survey.looked_up, 1.0), (&survey.read, survey.unread_scale())] {
             for (band, found) in &sample.superseded {
@@ -63,7 +67,7 @@ impl Garbage {
         }
     }
 
-    /// Takes away what a merge gave back.
+    /// Subtracts the dead references that a merge has removed from the band counts.
     pub(crate) fn subtract_all(&mut self, given_back: &BandCounts) {
         for (band, count) in given_back.iter() {
             if let Some(found) = self.0.get_mut(&band) {
@@ -72,14 +76,14 @@ impl Garbage {
         }
     }
 
-    /// No band has more dead than `references` says that it has in all.
+    /// Limits each band's estimate to the band's total number of references, as returned by `references`.
     pub(crate) fn cap(&mut self, references: impl Fn(BandId) -> u64) {
         for (band, dead) in &mut self.0 {
             *dead = dead.min(references(*band) as f64);
         }
     }
 
-    /// The counts are exact.
+    /// Drops the estimate. Call this when the band counts are exact.
     pub(crate) fn clear(&mut self) {
         self.0.clear();
     }
@@ -90,8 +94,9 @@ impl Garbage {
 }
 
 impl PageMap {
-    /// Returns the section that goes with [`Self::snapshot`] of the same moment, unless the counts are exact. Without it,
-    /// the next owner would take all garbage in the runs for live data.
+    /// Returns the root's garbage section for a [`Self::snapshot`] of the same moment, or `None` if the counts are exact.
+    ///
+    /// Without the section, the next owner would count all garbage in the runs as live data.
     pub(crate) fn garbage_section(&self) -> Option<Vec<u8>> {
         (!self.is_merged()).then(|| {
             let garbage = self.garbage.borrow();
@@ -104,7 +109,7 @@ impl PageMap {
         })
     }
 
-    /// Gives a map that has just been loaded the section of its root.
+    /// Restores the estimate of a newly loaded map from the section in its root.
     pub(crate) fn load_garbage(&self, mut section: &[u8]) -> Result<(), FormatError> {
         let rows = Table::take(&mut section)?;
         let dead = rows.map(|[band, dead]| (BandId(band), dead.min(u32::MAX.into()) as f64));
@@ -113,26 +118,26 @@ impl PageMap {
     }
 }
 
-/// What the records of a run supersede in older runs.
+/// A sample of the entries in older runs that the records of a new run supersede.
 #[derive(Default)]
 pub(crate) struct Survey {
-    /// Whether every lookup of the sample may read.
+    /// Whether the pool is low on space, so that every lookup of the sample is worth a read.
     closely: bool,
-    /// Of so many blocks one is looked up.
+    /// One in this many blocks is looked up.
     blocks_every: usize,
-    /// Of so many ranges of zeroes one is.
+    /// One in this many ranges of zeroes is looked up.
     ranges_every: usize,
-    /// In so many places at most.
+    /// The most LBAs that are looked up in one range of zeroes.
     places_max: u64,
     blocks_seen: usize,
     ranges_seen: usize,
-    /// Lookups so far that read because they were worth it.
+    /// The number of lookups so far that were worth a read.
     reads: usize,
-    /// Lookups that stand for themselves: memory answered, or they were worth a read.
+    /// Results that need no further scaling: the cache served these lookups, or they were worth a read.
     looked_up: Sample,
-    /// Lookups that read map blocks, for others that would have had to.
+    /// Results of the lookups that were not worth a read, but were made as a sample of all such lookups.
     read: Sample,
-    /// Lookups that would have had to read, in all.
+    /// The number of lookups that needed a read and were not worth it, whether or not they were made.
     unread: usize,
     unread_blocks: f64,
     /// Lookups that wait for [`Self::read_batch`], in the order of their LBAs.
@@ -143,20 +148,20 @@ pub(crate) struct Survey {
 struct Deferred {
     item: Item,
     lba: Lba,
-    /// The blocks that it stands for.
+    /// The number of blocks that the lookup represents.
     blocks: f64,
     is_worth_a_read: bool,
 }
 
 #[derive(Default)]
 struct Sample {
-    /// Blocks that the lookups stand for.
+    /// The number of blocks that the lookups represent.
     blocks: f64,
     superseded: BTreeMap<BandId, f64>,
 }
 
 impl Survey {
-    /// Of a run of `records`.
+    /// Creates the survey for a run of `records` records.
     pub(crate) fn new(closely: bool, records: usize) -> Self {
         let every = records.div_ceil(LOOKUPS_MAX).max(1);
         let least = if closely {
@@ -173,7 +178,7 @@ impl Survey {
         }
     }
 
-    /// Looks at the next record of the new run, if it is in the sample. `older` are the runs before it.
+    /// Takes the next record of the new run, and looks the record up in the `older` runs if it is in the sample.
     pub(crate) fn look(&mut self, item: &Item, older: &[Rc<Run>], pages: &Rc<Pages>) {
         match item.cell {
             Cell::Data(_) => {
@@ -229,8 +234,8 @@ impl Survey {
         self.batch.len() >= BATCH_LOOKUPS
     }
 
-    /// Makes the lookups that have to read. If a map block cannot be read, they count as far as they came; the reads and
-    /// merges that need the block report it.
+    /// Makes the lookups that have to read. If a map block cannot be read, only the lookups that already have a final result
+    /// are counted. The error is left to the reads and merges that need the block.
     pub(crate) async fn read_batch(&mut self, older: &[Rc<Run>], pages: &Rc<Pages>) {
         let batch = std::mem::take(&mut self.batch);
         if batch.is_empty() {
@@ -251,7 +256,7 @@ impl Survey {
         }
     }
 
-    /// How much more blocks would have had to be read for than were.
+    /// Returns the factor that extrapolates the `read` sample to all lookups that were not worth a read.
     fn unread_scale(&self) -> f64 {
         self.unread_blocks / self.read.blocks.max(1.0)
     }
@@ -264,7 +269,7 @@ impl Sample {
             return;
         };
         let dead = match item.cell {
-            // What a replay found may be older than what is known.
+            // A record from a replay may be older than the entry in the older runs. Then the new record is dead.
             Cell::Data(entry) if before.sequence > entry.sequence => entry.band,
             Cell::Zero(sequence) if before.sequence > sequence => return,
             Cell::Data(_) | Cell::Zero(_) => before.band,

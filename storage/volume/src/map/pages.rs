@@ -1,8 +1,8 @@
-//! Map blocks as the map reads them: through the cache, at the place where they lie now.
+//! Reads map blocks through the cache, from their current locations.
 //!
-//! A pointer in an index block says where a child was written. Compaction may have moved the child since; the
-//! table of moved blocks says so and wins. The table is part of every root and shrinks when runs are merged
-//! away or their index is rewritten.
+//! A pointer in an index block holds the location at which a child was written. If compaction has moved the child since, the
+//! table of moved blocks overrides the pointer. The table is part of every root, and shrinks when runs are merged away or
+//! their index is rewritten.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ use super::store::{MapError, PageStore};
 
 type ReadPage = LocalBoxFuture<'static, Result<Page, MapError>>;
 
-/// A read in flight, until it is over or nobody waits for it any more.
+/// Removes a read from the reads in flight when the read completes, or when its last waiter is dropped.
 struct UnderWay {
     pages: Rc<Pages>,
     id: PageId,
@@ -36,17 +36,19 @@ impl Drop for UnderWay {
     }
 }
 
-/// Where map blocks are read from.
+/// The source of map blocks: the cache, the table of moved blocks and the store.
 pub(crate) struct Pages {
     pub(crate) identity: MapIdentity,
     pub(crate) store: Rc<dyn PageStore>,
     cache: RefCell<Cache>,
     caches_written: bool,
-    /// Reads in flight, so that many lookups of one block are one read. The lookups own it: it refers to this, so one
-    /// that nobody waits for any more would keep the whole map in memory.
+    /// Reads in flight, so that concurrent lookups of one block share one read.
+    ///
+    /// The references are weak because a read refers to `Pages`: a strong reference to an abandoned read would keep the whole
+    /// map in memory.
     reading: RefCell<BTreeMap<PageId, WeakShared<ReadPage>>>,
     moved: RefCell<BTreeMap<PageId, MapEntry>>,
-    /// Counts the changes after which a block read before may point to a place that is gone.
+    /// Counts the changes after which a block that was read earlier may point to a location that has been freed.
     layout: Cell<u64>,
 }
 
@@ -63,7 +65,7 @@ impl Pages {
         }
     }
 
-    /// Where `id`, written at `place`, lies now.
+    /// Returns the current location of the block `id`, which was written at `place`.
     pub(crate) fn place(&self, id: PageId, place: MapEntry) -> MapEntry {
         self.moved.borrow().get(&id).copied().unwrap_or(place)
     }
@@ -88,7 +90,7 @@ impl Pages {
             .collect()
     }
 
-    /// Counts retired runs and rewritten index blocks. A lookup that failed starts again when it has changed.
+    /// Returns the count of retired runs and rewritten index blocks. A failed lookup restarts if the count has changed.
     pub(crate) fn layout(&self) -> u64 {
         self.layout.get()
     }
@@ -105,23 +107,23 @@ impl Pages {
         }
     }
 
-    /// The block, if it is in the cache.
+    /// Returns the block if it is in the cache.
     pub(crate) fn cached(&self, id: PageId) -> Option<Page> {
         self.look(id, Page::clone)
     }
 
-    /// What `see` makes of the block, if it is in the cache. A lookup asks for several, and a reference of its own to each
-    /// would be counted in memory that is in no cache.
+    /// Calls `see` on the block if it is in the cache. This avoids a clone: a lookup visits several blocks, and each clone
+    /// would update a reference count that is in no processor cache.
     pub(crate) fn look<T>(&self, id: PageId, see: impl FnOnce(&Page) -> T) -> Option<T> {
         self.cache.borrow_mut().find(id).map(see)
     }
 
-    /// The block, if it is in the cache, which is not told.
+    /// Returns the block if it is in the cache, without counting a hit or delaying the block's eviction.
     pub(crate) fn peek(&self, id: PageId) -> Option<Page> {
         self.cache.borrow().peek(id).cloned()
     }
 
-    /// Keeps a block that was just written, if it is an index block or evicts nothing: [`MapSettings::caches_written`].
+    /// Caches a newly written block if it is an index block or the cache has room. Needs [`MapSettings::caches_written`].
     pub(crate) fn written(&self, id: PageId, bytes: &Bytes) {
         let mut cache = self.cache.borrow_mut();
         if self.caches_written
@@ -132,13 +134,12 @@ impl Pages {
         }
     }
 
-    /// Forgets what was [`Pages::written`] of a run that will never be part of the map.
+    /// Evicts the blocks that [`Pages::written`] has cached for a run that will never be part of the map.
     pub(crate) fn abandon(&self, run: u32) {
         self.cache.borrow_mut().remove_run(run);
     }
 
-    /// Puts a new version of an index block, which names the places of its children as they are now, in
-    /// place of the old one.
+    /// Replaces an index block in the cache with a new version that points to the current locations of its children.
     pub(crate) fn rewritten(&self, id: PageId, page: Page) {
         self.layout.set(self.layout.get() + 1);
         self.cache.borrow_mut().insert(id, page);
@@ -149,7 +150,7 @@ impl Pages {
         self.cache.borrow_mut().set_limit(bytes_max);
     }
 
-    /// Whether the cache can keep another block without evicting one.
+    /// Whether the cache can take another block without an eviction.
     pub(crate) fn has_room(&self) -> bool {
         self.cache.borrow().has_room()
     }
@@ -162,7 +163,7 @@ impl Pages {
         self.cache.borrow().stats()
     }
 
-    /// The block, read if need be and kept in the cache.
+    /// Returns the block from the cache, or reads and caches it.
     pub(crate) async fn page(self: &Rc<Self>, id: PageId, place: MapEntry) -> Result<Page, MapError> {
         if let Some(page) = self.cached(id) {
             return Ok(page);
@@ -195,7 +196,7 @@ impl Pages {
         reading
     }
 
-    /// Returns the `wanted` leaves, and how many of them had to be read. Those are kept only if that evicts nothing.
+    /// Returns the `wanted` leaves, and how many had to be read. A leaf that was read is cached only if the cache has room.
     pub(crate) async fn pages(&self, wanted: &[(PageId, MapEntry)]) -> Result<(Vec<Page>, usize), MapError> {
         let layout = self.layout.get();
         let mut found = Vec::from_iter(wanted.iter().map(|(id, _)| self.peek(*id)));
@@ -218,7 +219,7 @@ impl Pages {
         Ok((found.into_iter().flatten().collect(), missing.len()))
     }
 
-    /// Reads blocks past the cache, in few commands. [`Self::read`] has to be asked for those that this leaves out.
+    /// Reads blocks in a few commands, bypassing the cache. Returns `None` for each block that needs [`Self::read`] instead.
     pub(crate) async fn read_many(&self, wanted: &[(PageId, MapEntry)]) -> Vec<Option<Page>> {
         if wanted.len() <= 1 {
             return vec![None; wanted.len()];
@@ -232,7 +233,7 @@ impl Pages {
         wanted.iter().zip(read).map(parse).collect()
     }
 
-    /// The block, past the cache: for who reads every block once.
+    /// Reads the block, bypassing the cache. This suits callers that read every block once.
     pub(crate) async fn read(&self, id: PageId, place: MapEntry) -> Result<Page, MapError> {
         loop {
             let place = self.place(id, place);
@@ -241,7 +242,7 @@ impl Pages {
                     return Page::read(bytes, self.identity, id)
                         .map_err(|reason| MapError::damaged(id, reason));
                 }
-                // The block moved while it was read, and its old place may be gone.
+                // The block moved during the read, and its old location may have been freed.
                 Err(_) if self.place(id, place) != place => {}
                 Err(error) => return Err(error.into()),
             }
@@ -267,7 +268,7 @@ mod tests {
         layer: LayerId(1),
     };
 
-    /// Found by the simulator: seed 2006129 of its first form, a drive that misdirects writes in a volume of 4+2.
+    /// A misdirected write can put a map block of one run at the location of another run's block.
     #[test]
     fn a_map_block_of_another_run_in_its_place_has_another_checksum() {
         let id = |run| PageId {
@@ -294,11 +295,11 @@ mod tests {
         let page = |run| Index::encode(IDENTITY, id(run), &children);
         let crc = |bytes: &[u8]| block_crc(VolumeId(1), id(7).lba(), sequence(20), bytes);
         assert_ne!(page(6), page(7));
-        // Both are closed by crc32c, header and records. Stripes of version 1 had the same checksum for both.
+        // Header and records each end with a crc32c, so stripes of version 1 give both blocks the same checksum.
         assert_ne!(crc(&page(6)), crc(&page(7)));
     }
 
-    /// A drive whose answers never come.
+    /// A store whose reads never complete.
     struct Silent;
 
     impl PageStore for Silent {
@@ -314,7 +315,7 @@ mod tests {
         }
     }
 
-    /// Found by the simulator: seed 126, in which an owner was fenced under a read of its map.
+    /// A read is abandoned, for example, when an owner is fenced while it reads its map.
     #[test]
     fn a_read_that_nobody_waits_for_keeps_nothing_in_memory() {
         let pages = Rc::new(Pages::new(IDENTITY, Rc::new(Silent), &MapSettings::default()));

@@ -1,7 +1,7 @@
-//! The root: what a volume's owner records with every checkpoint, enough to open the volume from drives alone.
+//! The root: the record that a volume's owner writes with every checkpoint. It suffices to open the volume from drives alone.
 //!
-//! This module is the meaning; [`super::root_format`] is the layout, and [`super::root_stripe`] takes it to a stripe
-//! and back.
+//! This module defines the contents. [`super::root_format`] defines the byte layout, and [`super::root_stripe`] converts a
+//! root to and from a stripe.
 
 use std::collections::BTreeMap;
 
@@ -13,64 +13,64 @@ use crate::entry::MapEntry;
 use super::block::{FormatError, MapIdentity};
 use super::{LayerTable, MapRoot};
 
-/// What a root says of a band's life. A freed band is not listed.
+/// The state of a band, as a root records it. A freed band is not listed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RootBandState {
-    /// Granted, not known to hold anything.
+    /// Granted, and not known to hold any stripe.
     Granted,
-    /// Appended to.
+    /// Holds stripes, and may take more.
     Open,
-    /// Never appended to again.
+    /// Takes no more stripes.
     Sealed,
 }
 
 /// A band as a root lists it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RootBand {
-    /// As granted, with the chunks it had when the root was written.
+    /// The band as granted, with the chunks that it had when the root was written.
     pub band: Band,
-    /// When the root's changes were frozen.
+    /// The band's state when the root's changes were frozen.
     pub state: RootBandState,
-    /// Every stripe that starts before this row is in the root's runs: a scan starts here.
+    /// The row at which a scan starts. Every stripe that starts before this row is in the root's runs.
     pub append_row: u32,
-    /// Its place among the volume's bands in the order in which they were opened, by which its age is judged.
+    /// The band's position in the order in which the volume opened its bands. This is the measure of the band's age.
     pub order: u64,
 }
 
-/// Everything a root holds.
+/// The contents of a root.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Root {
     /// The cluster.
     pub cluster: ClusterId,
     /// The volume.
     pub volume: VolumeId,
-    /// Its name.
+    /// The volume's name.
     pub name: String,
-    /// Its size in bytes.
+    /// The volume's size in bytes.
     pub size_bytes: u64,
     /// The layer whose map this is.
     pub layer: LayerId,
     /// The layer stack, top first.
     pub layers: Vec<LayerId>,
-    /// k and m asked of new bands.
+    /// The k and m that the volume requests for new bands.
     pub geometry: Geometry,
-    /// The epoch that wrote it.
+    /// The epoch that wrote the root.
     pub epoch: Epoch,
-    /// The version it is published as.
+    /// The version under which the root is published.
     pub root_version: u64,
-    /// No block of this epoch in the root has this counter or a higher one.
+    /// Every block of this epoch in the root has a lower counter than this.
     pub counter_next: u64,
-    /// The number of the first stripe after the capture. Roots of version 3 may state a lower one.
+    /// The number of the first stripe after the capture. Roots of version 3 may state a lower number.
     pub stripe_next: StripeNumber,
-    /// H: every stripe of this epoch up to it was complete or completely re-appended.
+    /// The closed-stripe watermark H: every stripe of this epoch up to H was complete or completely re-appended.
     pub complete: StripeNumber,
-    /// Where earlier epochs ended.
+    /// The last stripe of each earlier epoch.
     pub ended: Vec<(Epoch, StripeNumber)>,
     /// The bands, in ascending order.
     pub bands: Vec<RootBand>,
     /// The page map's runs.
     pub map: MapRoot,
-    /// The root is written by a takeover, before its epoch is committed. Always false in version 3.
+    /// Whether a takeover wrote the root before its epoch was committed. Always false in version 3.
     pub first_of_epoch: bool,
     /// Extension sections by tag. A reader refuses an odd tag that it does not know, and ignores an even one.
     pub extensions: BTreeMap<u16, Vec<u8>>,
@@ -96,16 +96,16 @@ impl Root {
         Self::STORE,
     ];
 
-    /// What it says of a band.
+    /// Returns the root's entry for `band`.
     pub(crate) fn listed(&self, band: BandId) -> Option<&RootBand> {
         let index = self.bands.binary_search_by_key(&band, |listed| listed.band.id);
         index.ok().map(|index| &self.bands[index])
     }
 
-    /// Returns its layers.
+    /// Returns the root's table of layers.
     ///
     /// # Errors
-    /// Their section is malformed.
+    /// The section of the layers is malformed.
     pub fn layer_table(&self) -> Result<LayerTable, FormatError> {
         match self.extensions.get(&super::LAYERS_TAG) {
             Some(section) => LayerTable::parse(section, self.map.runs.len()),
@@ -113,7 +113,7 @@ impl Root {
         }
     }
 
-    /// The identity its map blocks carry.
+    /// Returns the identity that the root's map blocks carry.
     #[must_use]
     pub fn identity(&self) -> MapIdentity {
         MapIdentity {
@@ -123,13 +123,13 @@ impl Root {
     }
 }
 
-/// Where the body of a spilled root lies.
+/// The location of the body of a spilled root.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Spilled {
-    /// The run number the table blocks are written under.
+    /// The run number that the table blocks are written under.
     pub(crate) run: u32,
-    /// Of the table blocks, in order.
+    /// The locations of the table blocks, in order.
     pub(crate) places: Vec<MapEntry>,
-    /// The bands they lie in, as far as the root knew them.
+    /// The bands that hold the table blocks, as far as the root knew these bands.
     pub(crate) bands: Vec<RootBand>,
 }

@@ -1,8 +1,8 @@
 //! The tree of layers: which sequences belong to which layer, and which layers are snapshots.
 //!
-//! A snapshot *cuts* the top layer: later sequences go to a new top layer above it. So a block's sequence tells its
-//! layer, to writes, replay and compaction alike. A layer without a snapshot is joined to its only child, and discarded if
-//! it has none. This module knows no records. `docs/design/snapshots.md` has the reasons.
+//! A snapshot *cuts* the top layer: later sequences go to a new top layer above the cut. So writes, replay and compaction all
+//! derive a block's layer from its sequence. A layer without a snapshot is joined to its only child, or discarded if it has
+//! no child. This module does not handle the records in the layers. `docs/design/snapshots.md` has the reasons.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,13 +12,13 @@ use super::block::FormatError;
 use super::delta::SEQUENCE_ZERO;
 use super::packed::{self, Table};
 
-/// The tag of the root's section. It is odd, so a reader that would take all runs for one layer refuses the root.
+/// The tag of the root's section. The tag is odd, so a reader that would treat all runs as one layer refuses the root.
 pub const LAYERS_TAG: u16 = 19;
 
 /// A layer of one volume. A child's number is above its parent's.
 pub(crate) type LayerNumber = u64;
 
-/// Stands for no layer. The runs of discarded layers wait under this number until their records are counted off.
+/// Means "no layer". The runs of discarded layers stay under this number until their records are subtracted from the counts.
 pub(crate) const DISCARDED: LayerNumber = 0;
 
 const FIRST: LayerNumber = 1;
@@ -27,16 +27,17 @@ const VOLUME_HAS_BASE: u64 = 1;
 const LAYER_NEEDS_MERGE: u64 = 1;
 const LAYER_HAS_LOST: u64 = 2;
 
-/// What the tree knows of a layer.
+/// The tree's entry for one layer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Node {
     pub(crate) parent: Option<LayerNumber>,
     pub(crate) snapshot: Option<SnapshotId>,
-    /// Every write below the snapshot's cut has ended. Only then may it be read, or named by a root.
+    /// Whether every write below the snapshot's cut has ended. Only then may the snapshot be read, or named by a root.
     pub(crate) is_complete: bool,
-    /// All its runs are to be merged, which reveals what a join has superseded.
+    /// Whether all runs of the layer are to be merged, which reveals the entries that a join has superseded.
     pub(crate) needs_merge: bool,
-    /// It has lost records whose sequences are above those of its children, so it is never joined to one.
+    /// Whether the layer has records of lost blocks with higher sequences than its children have. Such a layer is never
+    /// joined to a child.
     pub(crate) has_lost: bool,
 }
 
@@ -53,7 +54,7 @@ pub(crate) struct LayerTree {
     nodes: BTreeMap<LayerNumber, Node>,
     /// The first sequence of each interval and its layer, ascending. The last interval is the top layer's.
     intervals: Vec<(Sequence, LayerNumber)>,
-    /// The last revert that was carried out, or 0.
+    /// The request number of the last revert that was carried out, or 0.
     pub(crate) reverted: u64,
     /// Blocks that no layer has are read from another volume's snapshot.
     pub(crate) has_base: bool,
@@ -76,7 +77,7 @@ impl LayerTree {
         *self.intervals.last().expect("there is always a top layer")
     }
 
-    /// Returns the layer that has `sequence`, unless it was discarded.
+    /// Returns the layer that `sequence` belongs to, or `None` if that layer was discarded.
     pub(crate) fn layer_of(&self, sequence: Sequence) -> Option<LayerNumber> {
         let behind = self.intervals.partition_point(|(first, _)| *first <= sequence);
         Some(self.intervals[behind - 1].1).filter(|layer| *layer != DISCARDED)
@@ -90,7 +91,7 @@ impl LayerTree {
         self.nodes.get_mut(&layer).map(change);
     }
 
-    /// Returns the layer of a snapshot, whether or not that is complete.
+    /// Returns the layer of a snapshot, whether or not the snapshot is complete.
     pub(crate) fn find(&self, snapshot: SnapshotId) -> Option<LayerNumber> {
         let found = self
             .nodes
@@ -109,14 +110,14 @@ impl LayerTree {
         above.filter_map(move |(child, node)| (node.parent == Some(layer)).then_some(*child))
     }
 
-    /// Returns the layers that only one of the two has in its chain, ascending.
+    /// Returns the layers that are in the chain of `one` or of `other` but not in both, in ascending order.
     pub(crate) fn between(&self, one: LayerNumber, other: LayerNumber) -> Vec<LayerNumber> {
         let (one, other): (BTreeSet<_>, BTreeSet<_>) =
             (self.chain(one).collect(), self.chain(other).collect());
         one.symmetric_difference(&other).copied().collect()
     }
 
-    /// Begins a new top layer above `parent`, for the sequences from `first` on.
+    /// Starts a new top layer above `parent`, for the sequences from `first` on.
     pub(crate) fn branch(&mut self, parent: LayerNumber, first: Sequence) {
         let (top_first, top) = self.top();
         assert!(first > top_first, "each interval has a sequence");
@@ -129,7 +130,8 @@ impl LayerTree {
         self.intervals.push((first, top + 1));
     }
 
-    /// Discards or joins the layers that are neither a snapshot nor the top. `may_join` can put a join off.
+    /// Discards or joins the layers that are neither a snapshot nor the top. A join is postponed if `may_join` returns
+    /// `false`.
     pub(crate) fn prune(&mut self, may_join: impl Fn(LayerNumber) -> bool) -> Vec<Pruned> {
         let top = self.top().1;
         let hidden = self.nodes.iter().rev();
@@ -161,14 +163,15 @@ impl LayerTree {
         changes
     }
 
-    /// Forgets the intervals of discarded layers. Call it only when no stripe that has one of their blocks can be
-    /// completed or replayed any more: the block would enter another layer.
+    /// Forgets the intervals of discarded layers. Call this only when no stripe with a block of these layers can still be
+    /// completed or replayed. Otherwise the block would enter another layer.
     pub(crate) fn forget_discarded(&mut self) {
         self.intervals.retain(|(_, layer)| *layer != DISCARDED);
         self.intervals.dedup_by_key(|(_, layer)| *layer);
     }
 
-    /// Lays out the root's section. `runs` returns the number of a layer's runs. Returns `None` if the root can do without.
+    /// Encodes the root's section, or returns `None` if the root needs no section. `runs` returns the number of a layer's
+    /// runs.
     pub(crate) fn encode(&self, runs: impl Fn(LayerNumber) -> usize) -> Option<Vec<u8>> {
         let is_flat = self.intervals.len() == 1 && runs(DISCARDED) == 0;
         let needs_merge = self.nodes.values().any(|node| node.needs_merge);
@@ -194,7 +197,7 @@ impl LayerTree {
         Some(bytes)
     }
 
-    /// Checks what a root must not contradict, because the other methods rely on it.
+    /// Checks a tree that was read from a root for the invariants that the other methods rely on.
     fn check(&self) -> Result<(), FormatError> {
         let check = |holds: bool, field| holds.then_some(()).ok_or(FormatError::Field(field));
         let (Some((bottom, _)), Some((top, top_node))) =
@@ -223,16 +226,16 @@ impl LayerTree {
     }
 }
 
-/// The layers of a root, checked.
+/// The validated layers of a root.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LayerTable {
     pub(crate) tree: LayerTree,
-    /// The number of runs of each layer, in the order in which the root lists them.
+    /// The number of runs of each layer, in the order in which the root lists the runs.
     pub(crate) runs: Vec<(LayerNumber, usize)>,
 }
 
 impl LayerTable {
-    /// Returns the one layer of a root with so many runs and without the section.
+    /// Returns the table for a root without the section: a single layer with `runs` runs.
     #[must_use]
     pub fn flat(runs: usize) -> Self {
         Self {
@@ -286,7 +289,7 @@ impl LayerTable {
         Ok(Self { tree, runs })
     }
 
-    /// Lays the section out again, or returns `None` if a root can do without.
+    /// Encodes the section again, or returns `None` if the root needs no section.
     #[must_use]
     pub fn encode(&self) -> Option<Vec<u8>> {
         let runs: BTreeMap<LayerNumber, usize> = self.runs.iter().copied().collect();

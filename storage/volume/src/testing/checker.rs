@@ -1,5 +1,7 @@
-//! Per-block linearizability checker. A history is linearizable if the operations on each block have an order in which
-//! each takes effect once, between its invocation and its completion, and every read returns the preceding write.
+//! Per-block linearizability checker.
+//!
+//! A history is linearizable if the operations on each block have an order in which each takes effect once, between its
+//! invocation and its completion, and every read returns the preceding write.
 //!
 //! The outcome of an operation bounds when it may take effect:
 //! - ok: by its completion, and it must;
@@ -8,12 +10,14 @@
 //!
 //! # Method
 //!
-//! Written values are unique, which resolves most unknown outcomes before the search: an unacknowledged write that no
-//! read returned is dropped, and one that a read returned must have taken effect before the first such read completed.
-//! Only zeroing operations remain ambiguous. The search then walks the invocations and completions in time order and
-//! keeps every possible state: the block's value, and which pending operations have taken effect. An operation takes
-//! effect only when a completion requires it, so the number of states depends on the orders of concurrent writes and
-//! not on the length of the history. A completion that leaves no state is a violation.
+//! Written values are unique, which resolves most unknown outcomes before the search. An unacknowledged write is dropped if
+//! no read returned its value. Otherwise the write must have taken effect before the first such read completed. Only zeroing
+//! operations remain ambiguous.
+//!
+//! The search then walks the invocations and completions in time order and keeps every possible state: the block's value, and
+//! which pending operations have taken effect. An operation takes effect only when a completion requires that, so the number
+//! of states depends on the orders of concurrent writes and not on the length of the history. A completion that leaves no
+//! state is a violation.
 //!
 //! Blocks are checked independently. A multi-block command counts as one operation per block, as in NVMe without atomic
 //! boundaries.
@@ -38,7 +42,7 @@ pub struct Violation {
     pub block: Block,
     /// The kind of violation.
     pub reason: Reason,
-    /// The operation at whose completion it was detected.
+    /// The operation at whose completion the violation was detected.
     pub record: Record,
     /// The values that the block could have held at that point.
     pub possible: Vec<Value>,
@@ -71,9 +75,10 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Gives a deadline to every operation that had ended with an unknown outcome by `now_ns`: it has taken effect by then
-/// or never will. Call it when a new owner starts to serve, because a write that recovery did not find must not appear
-/// later.
+/// Gives a deadline to every operation that had ended with an unknown outcome by `now_ns`: the operation has taken effect by
+/// then or never will.
+///
+/// Call this when a new owner starts to serve, because a write that recovery did not find must not appear later.
 ///
 /// A refused operation has exactly that meaning, so the records become [`Outcome::Refused`], completed at `now_ns`.
 pub fn settle(history: &mut [Record], now_ns: u64) {
@@ -98,7 +103,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
         .collect()
 }
 
-/// Checks the operations on one block, which holds zeroes before the first.
+/// Checks the operations on one block, which initially holds zeroes.
 ///
 /// # Errors
 /// The first completion that cannot be explained.
@@ -159,9 +164,9 @@ fn violation(
 struct Operation {
     record: Record,
     from: u64,
-    /// The latest time at which it can take effect, if there is one.
+    /// The latest time at which the operation can take effect. `None` if there is no deadline.
     until: Option<u64>,
-    /// Whether it must take effect.
+    /// Whether the operation must take effect.
     required: bool,
 }
 
@@ -192,7 +197,7 @@ fn operations(records: &[Record]) -> Result<Vec<Operation>, Box<Violation>> {
                 let end = (outcome == Outcome::Refused).then_some(record.completed_ns);
                 match seen.get(&record.value) {
                     _ if record.value == Value::Zero => (end, false),
-                    // If it was read before its invocation, the search fails at that read's completion.
+                    // If a read returned the value before the write was invoked, the search fails at that read's completion.
                     Some(seen) => {
                         let until = end.map_or(*seen, |end| end.min(*seen));
                         (Some(until.max(record.invoked_ns)), true)
@@ -221,7 +226,8 @@ struct Search {
     slots: Vec<Option<usize>>,
     /// Number of zeroing operations without a deadline that were invoked so far.
     zeroes: u32,
-    /// Every state, with the fewest of those zeroing operations that reach it: unused ones can explain later reads.
+    /// Every possible state, with the fewest zeroing operations without a deadline that are needed to reach the state. The
+    /// unused operations can explain later reads.
     states: HashMap<State, u32, FixedState>,
     /// Values before the last completion.
     possible: BTreeSet<Value>,

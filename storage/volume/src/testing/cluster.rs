@@ -1,4 +1,4 @@
-//! What `incarnation` does around an engine, in the simulated world: an incarnation, its seams, the fence, the grant.
+//! Simulates the work of `incarnation` around an engine: creates an incarnation and its seams, grants an epoch, and fences.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -14,19 +14,19 @@ use crate::seams::Seams;
 
 /// A new owner, ready to run an engine.
 pub struct Takeover {
-    /// Its life.
+    /// The owner's incarnation.
     pub incarnation: IncarnationId,
-    /// What it was granted.
+    /// The epoch that the owner was granted.
     pub grant: EpochGrant,
-    /// What its engine is given.
+    /// The seams for the owner's engine.
     pub seams: Seams,
-    /// Its lease, to expire it.
+    /// The owner's lease, so that a test can make it expire.
     pub lease: Rc<SimLease>,
-    /// The drives on which every predecessor is fenced; the others it does not reach.
+    /// The drives on which every predecessor is fenced. The owner is cut off from all other drives.
     pub fenced: BTreeSet<DriveId>,
 }
 
-/// The seams of `incarnation`.
+/// Returns the seams and the lease of `incarnation`.
 #[must_use]
 pub fn seams(world: &Rc<World>, incarnation: IncarnationId) -> (Seams, Rc<SimLease>) {
     let lease = SimLease::new(world, incarnation);
@@ -50,11 +50,13 @@ pub fn add_drives(world: &Rc<World>, count: u32, spec: &DriveSpec) {
     }
 }
 
-/// Makes a new incarnation the owner of `volume`: the epoch is granted, and its predecessors are fenced on every drive
-/// that answers. A drive that does not stays cut off from the new owner until [`readmit`].
+/// Makes a new incarnation the owner of `volume`: grants an epoch, and fences the previous owners on every drive that
+/// responds.
+///
+/// A drive that does not respond stays cut off from the new owner until [`readmit`].
 ///
 /// # Errors
-/// [`Stopped`] when a ghost write was the effect to stop at.
+/// [`Stopped`] if a ghost write was the effect at which the world was set to stop.
 pub fn take_over(world: &Rc<World>, volume: VolumeId) -> Result<Takeover, Stopped> {
     let incarnation = world.incarnation();
     let grant = world.begin_takeover(volume, incarnation);
@@ -76,10 +78,11 @@ pub fn take_over(world: &Rc<World>, volume: VolumeId) -> Result<Takeover, Stoppe
     })
 }
 
-/// A drive came back: it is fenced before `owner` may reach it. False when it still gives no answer.
+/// Fences the previous owners on a drive that has returned, and then lets `owner` reach the drive. Returns `false` if the
+/// drive still does not respond.
 ///
 /// # Errors
-/// [`Stopped`] when a ghost write was the effect to stop at.
+/// [`Stopped`] if a ghost write was the effect at which the world was set to stop.
 pub fn readmit(
     world: &Rc<World>,
     volume: VolumeId,
@@ -99,7 +102,7 @@ fn fence_predecessors(
 ) -> Result<bool, Stopped> {
     let drive = world.drive(drive);
     let predecessors = world.superseded(volume);
-    // Without a predecessor, nobody asked the drive anything: a dead one is found out by the engine.
+    // Without a predecessor no command goes to the drive, so a dead drive is left for the engine to detect.
     for victim in predecessors.into_iter().filter(|victim| *victim != owner) {
         if drive.is_fenced(victim) {
             continue;

@@ -1,17 +1,17 @@
 //! The metadata service of the simulated world: its rules for epochs, bands and roots, without Raft.
 //!
-//! What a rule forbids is refused; what no correct engine asks for is noted as a violation. Engines reach it through
-//! [`directory`](super::directory).
+//! A request that breaks a rule is refused. A request that no correct engine makes is recorded as a violation. Engines reach
+//! the service through [`directory`](super::directory).
 //!
-//! The rules it enforces:
-//! - epochs only grow; a command of any other than the current one is stale;
-//! - a chunk belongs to one band, on drives of distinct failure domains, and is reused only when its writers have
-//!   ended or are fenced on its drive;
-//! - user bands leave the reserve alone;
-//! - roots change by compare-and-swap, and never lie in a band that is freed;
-//! - bands of a takeover that was not finished count for nothing;
-//! - a chunk granted to a rebuild belongs to that attempt alone until it is installed, and nobody writes to it
-//!   afterwards; what is written to it is what its column held.
+//! The rules:
+//! - epochs only grow, and a command of any epoch but the current epoch is stale;
+//! - a chunk belongs to one band, and the chunks of a band are in distinct failure domains;
+//! - a chunk is reused only when its writers have ended or are fenced on its drive;
+//! - user bands do not use the reserve;
+//! - roots change by compare-and-swap, and never lie in a freed band;
+//! - the bands of an unfinished takeover are ignored;
+//! - a chunk granted to a rebuild belongs to that attempt alone until the chunk is installed, and takes no writes afterwards;
+//! - a rebuild writes the same bytes that the column held.
 
 mod operator;
 pub(super) mod rebuilds;
@@ -33,16 +33,16 @@ use super::rng::Rng;
 use super::world::World;
 use crate::seams::DirectoryError;
 
-/// How the service behaves.
+/// The behaviour of the simulated service.
 #[derive(Clone, Debug)]
 pub struct MetadataSpec {
-    /// MiB per drive that user bands never get.
+    /// The reserve: MiB per drive that user bands never get.
     pub reserve_mib: u32,
-    /// Window of the bands it grants.
+    /// The window of granted bands, in rows.
     pub window_rows: u32,
-    /// Shortest and longest time to commit, and the same again to answer, in microseconds.
+    /// The shortest and longest time to commit a call, in microseconds. The reply takes another time from this range.
     pub latency_us: (u64, u64),
-    /// One call in so many is answered [`DirectoryError::Unavailable`], half of them after the commit; 0 for none.
+    /// One in this many calls returns [`DirectoryError::Unavailable`], half of them after the commit. 0 disables this.
     pub unavailable_one_in: u64,
 }
 
@@ -59,7 +59,7 @@ impl Default for MetadataSpec {
 
 pub(super) type Commit = Box<dyn FnOnce(&Rc<World>)>;
 
-/// The state, and the calls on their way to it.
+/// The state of the service, and the calls in flight to the service.
 pub(super) struct Metadata {
     pub(super) rng: Rng,
     pub(super) spec: MetadataSpec,
@@ -68,27 +68,27 @@ pub(super) struct Metadata {
     band_next: u64,
     /// Chunks granted to rebuilds and not installed.
     pub(super) attempts: Vec<Attempt>,
-    /// Allocated chunks by drive and first MiB: their size, and whose they are. Quarantined ones stay here.
+    /// The size and band of each allocated chunk, by drive and offset in MiB. Quarantined chunks stay in this map.
     pub(super) chunks: BTreeMap<(DriveId, u32), (u32, BandId)>,
     /// Freed chunks that may still be written by an incarnation that is not fenced there.
     pub(super) quarantine: Vec<(ChunkAddress, IncarnationId)>,
-    /// Calls on their way.
+    /// Calls in flight.
     pub(super) calls: BTreeMap<u64, (IncarnationId, Commit)>,
     pub(super) call_next: u64,
 }
 
 pub(super) struct Volume {
     layer: LayerId,
-    /// The one that may command.
+    /// The current epoch. Only its commands are accepted.
     epoch: Epoch,
-    /// The last one that finished its takeover and was not handed over.
+    /// The last epoch that finished its takeover. `None` before the first takeover, and after a handover.
     serving: Option<Epoch>,
     owners: BTreeMap<Epoch, IncarnationId>,
     /// Epochs whose incarnation was replaced without a hand-over.
     superseded: BTreeSet<Epoch>,
     size_bytes: u64,
     geometry: Geometry,
-    /// Of its fast tier.
+    /// The geometry of the volume's fast tier.
     pub(super) fast: Option<Geometry>,
     root_version: u64,
     root: Option<RootPointer>,
@@ -98,11 +98,11 @@ pub(super) struct Volume {
 pub(super) struct Granted {
     pub(super) band: Band,
     pub(super) owner: IncarnationId,
-    /// Chunks that were handed over with a write still under way.
+    /// Chunks in doubt: a write to them was still in flight at a handover.
     pub(super) unsettled: BTreeSet<ChunkAddress>,
-    /// What was sent to each row of each column, for "a row is written once", wherever the column lay then.
+    /// The bytes sent to each column and row, to check that a row is written only once, even if the column has moved.
     pub(super) written: BTreeMap<(u8, u32), Bytes>,
-    /// Columns that a rebuild has replaced, and who wrote what is there now.
+    /// Columns that a rebuild has replaced, each with the incarnation that wrote the replacement.
     pub(super) replaced: BTreeMap<u8, IncarnationId>,
 }
 
@@ -175,7 +175,7 @@ impl Metadata {
         drive.spec().size_mib - 1 - used
     }
 
-    /// The first gap of `size` MiB, aligned to it past the label.
+    /// Returns the offset in MiB of the first free range of `size` MiB after the label. The offset is not aligned to `size`.
     pub(super) fn find_gap(&self, drive: &SimDrive, size: u32) -> Option<u32> {
         let mut at = 1;
         for ((_, offset), (taken, _)) in self.chunks.range((drive.id(), 0)..=(drive.id(), u32::MAX)) {
@@ -214,7 +214,7 @@ impl Metadata {
             BandPurpose::User | BandPurpose::Overdue => self.spec.reserve_mib,
             BandPurpose::Internal | BandPurpose::Relocation => 0,
         };
-        // The emptiest drive of each domain, then the emptiest domains; ties by the seed.
+        // Choose the emptiest drive of each domain, then the emptiest domains. The seed breaks ties.
         let mut domains: BTreeMap<u32, (u32, u64, Rc<SimDrive>)> = BTreeMap::new();
         let mut in_service = BTreeSet::new();
         for drive in world.all_drives() {
@@ -304,13 +304,13 @@ impl Metadata {
             .is_some_and(|volume| volume.serving == Some(epoch))
     }
 
-    /// Who holds the volume's current epoch.
+    /// Returns the incarnation that holds the volume's current epoch.
     pub(super) fn owner(&self, id: VolumeId) -> Option<IncarnationId> {
         let volume = self.volumes.get(&id)?;
         volume.owners.get(&volume.epoch).copied()
     }
 
-    /// Gives the chunks of a band back; those that a dead or replaced writer may still reach go to quarantine.
+    /// Frees the chunks of a band. Chunks that a dead or replaced writer may still reach go to quarantine.
     fn free_band(&mut self, world: &World, id: BandId, unsettled: &[ChunkAddress]) {
         self.give_up(world, |attempt| attempt.replacement.band == id);
         let Some(granted) = self.bands.remove(&id) else {
@@ -323,7 +323,7 @@ impl Metadata {
         }
     }
 
-    /// Gives one chunk back, or keeps it in quarantine where a write of `writer` may still reach it.
+    /// Frees one chunk, or quarantines the chunk if a write of `writer` may still reach it.
     pub(super) fn free_chunk(
         &mut self,
         world: &World,
@@ -370,7 +370,7 @@ impl Metadata {
         for _ in 0..count {
             match self.grant_band(world, id, epoch, kind, purpose) {
                 Ok(band) => bands.push(band),
-                // As many as there are; none at all is an error.
+                // Grant as many bands as possible. Fail only if no band can be granted.
                 Err(error) if bands.is_empty() => return Err(error),
                 Err(_) => break,
             }
@@ -386,7 +386,7 @@ impl Metadata {
     ) -> Result<u64, DirectoryError> {
         let volume = self.volume(update.volume, update.epoch)?;
         if volume.root_version == update.expected_version + 1 && volume.root == Some(update.root) {
-            // The same request again: its answer was lost.
+            // This is a retry of a request whose reply was lost.
             return Ok(volume.root_version);
         }
         if volume.root_version != update.expected_version {
@@ -397,7 +397,7 @@ impl Metadata {
         }
         if volume.serving != Some(update.epoch) {
             let Some((recovered, ended_at)) = recovered else {
-                // Refused as well: nothing of this epoch counts yet.
+                // Besides recording a violation, refuse the request: nothing of this epoch counts yet.
                 let current = volume.root_version;
                 world.violation(format!(
                     "{} publishes a root before its takeover is finished",
@@ -453,7 +453,7 @@ impl Metadata {
         self.volume(id, epoch)?;
         for band in bands {
             let Some(granted) = self.bands.get(band) else {
-                // The same request again.
+                // This is a retry of a request that has already freed the band.
                 continue;
             };
             if !granted.written.is_empty() || granted.band.epoch != epoch {
@@ -465,7 +465,7 @@ impl Metadata {
         Ok(())
     }
 
-    /// The bands that count: of the serving epoch, of ended ones, and of the current one.
+    /// Returns the volume's bands of the serving epoch and of ended epochs, and with `with_current` of the current epoch too.
     pub(super) fn listed(&self, id: VolumeId, with_current: bool) -> Vec<Band> {
         let Some(volume) = self.volumes.get(&id) else {
             return Vec::new();
@@ -509,7 +509,7 @@ impl Metadata {
             offset_mib,
         };
         if self.quarantine.contains(&(chunk, sender)) {
-            // Late, and that is what the quarantine is for.
+            // A late write to a quarantined chunk is harmless. That is the purpose of the quarantine.
             return Ok(());
         }
         let first = start - u64::from(offset_mib) * BLOCKS_PER_MIB;

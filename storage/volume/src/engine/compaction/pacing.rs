@@ -1,11 +1,11 @@
-//! Keeps compaction and hosts in step (`docs/design/compaction.md`).
+//! Paces compaction and host writes against each other (`docs/design/compaction.md`).
 //!
-//! While compaction has work, the space that hosts take is a *debt*, and the space that it gains pays the debt off. In a
-//! pool that is low on space, the debt spreads the hosts' stripes out, so that they slow down to the rate of compaction and
-//! do not stop at a refused band. Without a debt, compaction pauses between its batches while hosts are busy.
+//! While compaction has work, the space that hosts consume is a *debt*, and the space that compaction reclaims pays the debt
+//! off. In a pool that is low on space, the debt delays host stripes, so that hosts slow down to the rate of compaction
+//! instead of stalling at a refused band. Without a debt, compaction pauses between batches while hosts are busy.
 //!
-//! A fast tier has a debt of its own, which destaging pays off. Destaging then takes the place of the hosts in the capacity
-//! tier, so each tier slows the one before it.
+//! A fast tier has a separate debt, which destaging pays off. In the capacity tier, destaging then runs up the debt as hosts
+//! otherwise do. So the capacity tier slows destaging, and the fast tier slows hosts.
 //!
 //! Space is counted in blocks on the drives, parity and headers included.
 
@@ -21,30 +21,32 @@ use crate::engine::shared::Core;
 use crate::seams::Timestamp;
 use crate::sync::timeout_at;
 
-/// What hosts owe for a block: a little more than it takes, so that the free space grows. More in a pool that is short.
+/// The debt for each block that hosts write. It is above 1 so that free space grows, and higher in a pool short of space.
 const CHARGE: f64 = 1.125;
 const CHARGE_WHEN_SHORT: f64 = 1.5;
 
-/// The least limit of the debt, which is otherwise one band. It has to bridge a checkpoint. Guessed.
+/// The lower bound of the debt limit, which is otherwise one band. The limit has to last through a checkpoint. Guessed.
 const DEBT_LIMIT_MIN: f64 = 3072.0;
 
-/// The rate of compaction is the mean over so many limits of the debt.
+/// The rate of compaction is averaged over the time in which compaction reclaims this multiple of the debt limit.
 const RATE_HORIZON: f64 = 4.0;
 
 /// Hosts are never slowed to less than the rate of compaction divided by this.
 const SLOWDOWN_MAX: f64 = 4.0;
 
-/// The longest time between two of the hosts' stripes.
+/// The longest delay between two host stripes.
 const STRIPE_GAP_MAX: Duration = Duration::from_millis(100);
 
-/// Timers are this late at most, as a rule. Stripes may catch up by so much.
+/// How late a timer usually fires at most. The delay of the next stripe is shortened by the lateness, up to this much.
 const TIMER_SLACK: Duration = Duration::from_millis(2);
 
-/// Compaction that has gained nothing for this long waits for drives or for Raft, and slowing hosts would not help it.
+/// Compaction that has reclaimed nothing for this long is waiting for drives or for Raft, so slowing hosts would not help.
 const STUCK_AFTER: Duration = Duration::from_secs(1);
 
-/// Beside hosts that always have a command in flight, compaction pauses so many times as long as it has worked. The first
-/// keeps it out of their 99th percentile. The second applies when space or a rewrite is waiting for it.
+/// The ratio of compaction's pause to its working time, while hosts always have a command in flight.
+///
+/// `PAUSE_FACTOR` keeps compaction out of the hosts' 99th percentile of latency. `PAUSE_FACTOR_WHEN_NEEDED` applies when the
+/// pool is low on space or a rewrite is due.
 const PAUSE_FACTOR: f64 = 31.0;
 const PAUSE_FACTOR_WHEN_NEEDED: f64 = 3.0;
 
@@ -56,11 +58,11 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 pub(crate) enum Pace {
     /// Without pauses, for a caller that has its own budget.
     Full,
-    /// In step with hosts.
+    /// With pauses that depend on the hosts' load and debt.
     Yielding {
-        /// The space that the relocation gains.
+        /// The space that the relocation reclaims.
         gain: f64,
-        /// Where it gains it.
+        /// The tier in which the space is reclaimed.
         tier: Tier,
     },
 }
@@ -78,13 +80,13 @@ impl Pace {
     }
 }
 
-/// The debt of the hosts, and the rate at which compaction pays it off.
+/// The debt of the hosts, and the rate at which compaction pays the debt off.
 #[derive(Clone, Copy, Debug, Default)]
 struct Ledger {
     /// Negative if compaction is ahead.
     debt: f64,
     limit: f64,
-    /// Decaying sums of the space gained, and of the seconds that it took.
+    /// Decaying sums of the space reclaimed, and of the seconds spent reclaiming that space.
     gained: f64,
     seconds: f64,
 }
@@ -97,8 +99,8 @@ impl Ledger {
         self.seconds = self.seconds * kept + took.min(STUCK_AFTER).as_secs_f64();
     }
 
-    /// Returns the time that a stripe of `blocks` should take. With half of the debt's limit, that is the time in which
-    /// compaction gains as much.
+    /// Returns the delay between a host stripe of `blocks` and the next. At half of the debt limit, the delay is the time in
+    /// which compaction reclaims `blocks`.
     fn stripe_gap(&self, blocks: f64) -> Duration {
         if self.debt <= 0.0 || self.gained < 1.0 {
             return Duration::ZERO;
@@ -108,14 +110,14 @@ impl Ledger {
     }
 }
 
-/// State of the pacing.
+/// The pacing state of one tier.
 pub(crate) struct Pacing {
-    /// Compaction has bands to empty.
+    /// Whether compaction has bands to empty.
     is_active: Cell<bool>,
     ledger: Cell<Ledger>,
-    /// When compaction last started, or went on after a batch.
+    /// When compaction last started, or resumed after a batch.
     resumed_at: Cell<Timestamp>,
-    /// A time, and the sum of the hosts' latencies up to then.
+    /// The time of the last sample, and the sum of the hosts' latencies up to that time.
     host_sample: Cell<(Timestamp, Duration)>,
     /// The hosts' next stripe is not formed before this time.
     next_stripe_at: Cell<Option<Timestamp>>,
@@ -132,7 +134,7 @@ impl Pacing {
         }
     }
 
-    /// Records that compaction has nothing to gain for now, which releases the hosts.
+    /// Records that compaction has nothing to reclaim for now, and stops delaying hosts.
     pub(super) fn stop(&self) {
         self.is_active.set(false);
         self.next_stripe_at.set(None);
@@ -151,7 +153,7 @@ fn drive_blocks(band: &Rc<BandState>) -> f64 {
     f64::from(band.rows) * f64::from(band.geometry.n())
 }
 
-/// Records that compaction starts to empty `victims`, and returns the pace for that.
+/// Records that compaction starts to empty `victims`, and returns the pace of the relocation.
 pub(super) fn start(core: &Core, victims: &[Rc<BandState>]) -> Pace {
     let gains = victims
         .iter()
@@ -160,7 +162,7 @@ pub(super) fn start(core: &Core, victims: &[Rc<BandState>]) -> Pace {
     start_in(core, Tier::Capacity, gains.sum(), largest)
 }
 
-/// Does [`start`] for bands of the fast tier, to which only their map blocks return.
+/// Like [`start`], for bands of the fast tier. Only their map blocks are written to that tier again.
 pub(super) fn start_destaging(core: &Core, victims: &[Rc<BandState>]) -> Pace {
     let gains = victims
         .iter()
@@ -186,7 +188,7 @@ fn start_in(core: &Core, tier: Tier, gain: f64, limit: f64) -> Pace {
     Pace::Yielding { gain, tier }
 }
 
-/// Records that a relocation starts which gains no space, and returns its pace.
+/// Records the start of a relocation that reclaims no space, and returns its pace.
 pub(super) fn start_without_gain(core: &Core) -> Pace {
     restart(core, &core.compaction.pacing);
     Pace::Yielding {
@@ -202,7 +204,7 @@ fn restart(core: &Core, pacing: &Pacing) {
     pacing.host_sample.set((now, host_time(core)));
 }
 
-/// Books a stripe of new data, which takes `blocks` of a band in `tier`.
+/// Adds a stripe of new data to the debt of `tier`. The stripe takes `blocks` of a band.
 #[inline]
 pub(crate) fn charge(core: &Core, tier: Tier, blocks: u64) {
     if pacing_of(core, tier).is_active.get() {
@@ -241,14 +243,14 @@ fn add_debt(core: &Core, tier: Tier, blocks: f64) {
     pacing.next_stripe_at.set(slows.then_some(next));
 }
 
-/// Returns until when the next stripe of new data for `tier` has to wait, if it has to.
+/// Returns the time until which the next stripe of new data for `tier` has to wait, or `None` if it need not wait.
 #[inline]
 pub(crate) fn delays_hosts_until(core: &Core, tier: Tier) -> Option<Timestamp> {
     let due = pacing_of(core, tier).next_stripe_at.get()?;
     (core.is_serving() && core.deps.env.now() < due).then_some(due)
 }
 
-/// Books the gain of a batch, and pauses for as long as hosts need the drives more than compaction does.
+/// Credits the space that a batch has reclaimed, and pauses for as long as hosts need the drives more than compaction does.
 pub(super) async fn after_batch(core: &Core, pace: Pace) {
     let Pace::Yielding { gain, tier } = pace else {
         return;

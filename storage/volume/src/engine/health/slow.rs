@@ -24,39 +24,39 @@ use crate::seams::Timestamp;
 /// remote drive, and a hundred times the latency of the fastest flash.
 const LATE: Duration = Duration::from_millis(2);
 
-/// A latency is an outlier from this multiple of the peers' latency. Guessed: above what separates a busy drive from an
-/// idle one, and well below 100.
+/// A latency is an outlier if it is at least this multiple of the peers' latency. Guessed: above the ratio between a busy
+/// drive and an idle drive, and well below 100.
 const OUTLIER_FACTOR: u32 = 16;
 
 /// A slow drive counts as fast again below this multiple of its peers' latency, or below half of [`LATE`].
 const RECOVERED_FACTOR: u32 = 4;
 
-/// How long a drive must be an outlier before it counts as slow, and how long it must be fast before that ends.
+/// How long a drive must be an outlier before it counts as slow, and how long a slow drive must be fast to recover.
 const OBSERVATION: Duration = Duration::from_secs(2);
 
 /// Time between two probes during an observation.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Longest time between two probes of a drive that stays slow. Each volume probes for itself, and they may be many.
+/// Longest time between two probes of a drive that stays slow. Each volume sends its own probes, and volumes may be many.
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
-/// Samples that a verdict needs. Four in five of them must be outliers.
+/// The fewest samples that a verdict needs. Four in five samples must be outliers.
 const SAMPLES_MIN: u32 = 5;
 
 /// Samples that must be normal before an observation ends early.
 const NORMAL_SAMPLES_MIN: u32 = 3;
 
-/// Time between two late reads that are examined. Under overload every read is late.
+/// Shortest time between two examinations of late reads. Under overload every read is late.
 const LATE_READ_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long a late read is remembered, and how long a drive is not watched again after it was found normal.
 const MEMORY: Duration = Duration::from_secs(1);
 
-/// Shortest time for which a drive that reads slowly stays slow.
+/// The hold time of a drive that reads slowly: the shortest time for which the drive counts as slow.
 const READ_HOLD: Duration = Duration::from_secs(5);
 
-/// Time for which a drive that only writes slowly stays slow. No probe can tell when that ends, because the engine has
-/// nowhere to write but in stripes.
+/// The hold time of a drive that only writes slowly. No probe can detect its recovery, because the engine can write to a
+/// drive only as part of a stripe.
 const WRITE_HOLD: Duration = Duration::from_secs(30);
 
 /// The hold time doubles with each relapse, this many times at most.
@@ -113,7 +113,7 @@ pub(crate) struct SlowDrives {
     watched: RefCell<BTreeMap<DriveId, Watched>>,
     /// Drives that have a monitor task.
     monitored: RefCell<BTreeSet<DriveId>>,
-    /// For each drive that was slow, its relapses so far and when it returned to service.
+    /// For each drive that was slow: the number of its relapses, and when the drive returned to service.
     former: RefCell<BTreeMap<DriveId, (u32, Timestamp)>>,
     /// Time and latency of each drive's last late read.
     late_reads: RefCell<BTreeMap<DriveId, (Timestamp, Duration)>>,
@@ -143,8 +143,8 @@ impl SlowDrives {
     }
 }
 
-/// Replaces the set of drives that the cluster map marks slow. Each new one is probed, so that this engine reports it
-/// for as long as it is slow, although no stripe goes there any more.
+/// Replaces the set of drives that the cluster map marks slow. Each newly marked drive is probed, so that this engine reports
+/// the drive for as long as it is slow, although stripes skip it.
 pub(crate) fn set_avoided(core: &Rc<Core>, drives: BTreeSet<DriveId>) {
     let before = core.health.slow.avoided.replace(drives.clone());
     for drive in drives.difference(&before) {
@@ -152,7 +152,7 @@ pub(crate) fn set_avoided(core: &Rc<Core>, drives: BTreeSet<DriveId>) {
     }
 }
 
-/// Takes the latency of a read that completed at `now`.
+/// Records the latency of a read that completed at `now`.
 #[inline]
 pub(crate) fn sample_read(core: &Rc<Core>, drive: DriveId, started: Timestamp, now: Timestamp) {
     if now >= started.after(LATE) {
@@ -182,13 +182,13 @@ fn examine_late_read(core: &Rc<Core>, drive: DriveId, latency: Duration, now: Ti
     if super::is_hdd(core, drive) && latency < SEEK * OUTLIER_FACTOR {
         return;
     }
-    // If half a band's worth of other drives are as late, the cause is the load or the machine. Probes would add to it.
+    // If half a band's worth of other drives are as late, the cause is the load or the machine. Probes would add load.
     if alike * 2 < usize::from(core.geometry.n()) {
         watch(core, drive);
     }
 }
 
-/// Takes the latency of a complete stripe, and of each of its shards if they were timed.
+/// Records the latency of a complete stripe, and of each of its shards if the shards were timed.
 pub(crate) fn sample_stripe(core: &Rc<Core>, latency: Duration, shards: &[(DriveId, Duration)]) {
     let slow = &core.health.slow;
     slow.last_stripe_was_late.set(latency >= LATE);
@@ -209,8 +209,9 @@ pub(crate) fn sample_stripe(core: &Rc<Core>, latency: Duration, shards: &[(Drive
     }
 }
 
-/// Returns the latency that a drive is compared with: the upper quartile of its peers'. So a second slow drive hides
-/// nothing in a wide band, and remote drives are not measured against local ones.
+/// Returns the latency that a drive is compared with: the upper quartile of its peers' latencies.
+///
+/// So in a wide band a second slow drive does not hide the first, and remote drives are not measured against local drives.
 pub(super) fn peer_latency(latencies: &mut [Duration]) -> Option<Duration> {
     latencies.sort_unstable_by(|a, b| b.cmp(a));
     latencies.get(latencies.len() / 4).copied()
@@ -239,7 +240,7 @@ fn watch(core: &Rc<Core>, drive: DriveId) {
     });
 }
 
-/// Probes `drive` and collects the samples of its stripes, until it is clear whether it is slow.
+/// Probes `drive` and collects the samples of its shards until there is a verdict. Returns `None` if the drive is not slow.
 async fn observe(core: &Core, drive: DriveId, prober: &mut Prober) -> Option<Verdict> {
     let end = core.deps.env.now().after(OBSERVATION);
     let mut reads = Samples::default();
@@ -272,7 +273,7 @@ async fn observe(core: &Core, drive: DriveId, prober: &mut Prober) -> Option<Ver
     None
 }
 
-/// Keeps `drive` out of the way of hosts until it is fast again.
+/// Marks `drive` slow, so that host I/O avoids it, until the drive has recovered or, for slow writes, the hold time is over.
 async fn avoid(core: &Core, drive: DriveId, verdict: Verdict, prober: &mut Prober) {
     let (slow, since) = (&core.health.slow, core.deps.env.now());
     let relapses = match slow.former.borrow().get(&drive) {
@@ -299,7 +300,7 @@ async fn avoid(core: &Core, drive: DriveId, verdict: Verdict, prober: &mut Probe
     }
 }
 
-/// Probes a drive that has been slow from `since` on, until it has been fast for a whole observation.
+/// Probes a drive that has been slow since `since`, until the drive has been fast for a whole observation.
 async fn wait_until_fast(core: &Core, prober: &mut Prober, since: Timestamp) {
     let needed = OBSERVATION.as_millis() / PROBE_INTERVAL.as_millis();
     let mut fast = 0;

@@ -1,11 +1,12 @@
 //! Reads blocks: look up the page map, read one drive, verify the checksum.
 //!
-//! If a column is slow, is out of service, fails, stalls or returns wrong bytes, the block is reconstructed from the
-//! same row of the stripe's other columns and verified by its checksum. After a medium error or a mismatch it is also
-//! written again. Before a mismatch counts as damage, the map is checked
-//! again, since compaction may have moved the block. The directory is queried too, since a rebuild may have moved a
-//! chunk, but its reply is awaited only before a block is reported lost. So a read that the drives can serve does not
-//! depend on the metadata service.
+//! If a column is slow, is out of service, fails, stalls or returns wrong bytes, the block is reconstructed from the same row
+//! of the stripe's other columns and verified by its checksum. After a medium error or a checksum mismatch, the block is also
+//! rewritten.
+//!
+//! Before a mismatch counts as damage, the map is checked again, since compaction may have moved the block. The directory is
+//! queried too, since a rebuild may have moved a chunk, but the reply is awaited only before a block is reported lost. So a
+//! read that the drives can serve does not depend on the metadata service.
 //!
 //! Single-block host reads try [`super::single_block`] first, and fall back to this module.
 
@@ -28,8 +29,9 @@ use crate::format::checksum::block_crc;
 use crate::map::{HOST_LBA_END, MapError, Mapping};
 use crate::sync::all;
 
-/// Mean length of the extents that [`read_segments`] does not copy. Shorter ones lie in receive buffers that they share, and
-/// would keep all of those until the host has taken its data.
+/// The shortest mean extent length that [`read_segments`] returns without a copy.
+///
+/// Shorter extents share receive buffers with other data, and would pin all these buffers until the host has taken its data.
 const SEGMENT_BLOCKS_MIN: usize = 8;
 
 /// Uncompressed blocks that one drive read covers: consecutive LBAs on consecutive rows of one column.
@@ -43,7 +45,7 @@ impl Extent {
         (self.lba.0..).map(Lba).zip(self.entries.iter().copied())
     }
 
-    /// Returns the contents of its blocks, from the bytes that are stored. Map blocks are not encrypted.
+    /// Returns the contents of the extent's blocks, decrypting `stored` if necessary. Map blocks are not encrypted.
     fn reveal(&self, core: &Core, stored: Bytes) -> Bytes {
         if self.lba >= HOST_LBA_END {
             return stored;
@@ -53,11 +55,11 @@ impl Extent {
     }
 }
 
-/// A block as it is stored, and its version, which may be later than the one that was looked for. A block that has been
-/// trimmed meanwhile has none.
+/// A block's stored bytes and its version, which may be later than the version that was looked up. The version is `None` if
+/// the block has been trimmed meanwhile.
 pub(super) type Stored = (Bytes, Option<Sequence>);
 
-/// Reads `range` as of the last write that was visible at the call, or a later one.
+/// Reads `range` as of the last write that was visible at the call, or as of a later write.
 pub(crate) fn read_range(
     core: &Rc<Core>,
     range: LbaRange,
@@ -65,7 +67,7 @@ pub(crate) fn read_range(
     read_view(core, None, range)
 }
 
-/// As [`read_range`], but long extents are returned as the drives sent them.
+/// Like [`read_range`], but returns long extents in the buffers in which the drives delivered them.
 pub(crate) async fn read_segments(core: &Rc<Core>, range: LbaRange) -> Result<List<Bytes>, VolumeError> {
     if core.map().has_base() {
         return Ok([Box::pin(base::read_through(core, None, range)).await?].into());
@@ -82,7 +84,7 @@ pub(crate) async fn read_segments(core: &Rc<Core>, range: LbaRange) -> Result<Li
     read.into_iter().map(|(_, bytes)| bytes).collect()
 }
 
-/// Reads `range` of a snapshot, or for `None` of the volume.
+/// Reads `range` of a snapshot, or of the volume itself if `snapshot` is `None`.
 pub(crate) async fn read_view(
     core: &Rc<Core>,
     snapshot: Option<SnapshotId>,
@@ -98,7 +100,7 @@ pub(crate) async fn read_view(
     read_mapped(core, range.start, &mappings).await
 }
 
-/// Reads the blocks from `start` on that a lookup has found. Those without data are zeroes.
+/// Reads the blocks of `mappings`, the result of a lookup from `start`. Blocks without data read as zeroes.
 pub(crate) async fn read_mapped(
     core: &Rc<Core>,
     start: Lba,
@@ -113,7 +115,7 @@ pub(crate) async fn read_mapped(
     read_own(core, start, mappings).await
 }
 
-/// Does [`read_mapped`], but returns zeroes for shared blocks.
+/// Like [`read_mapped`], but returns zeroes for shared blocks.
 pub(super) async fn read_own(
     core: &Rc<Core>,
     start: Lba,
@@ -147,7 +149,7 @@ pub(super) async fn read_own(
     Ok(bytes.freeze())
 }
 
-/// Reads `extents` concurrently, and returns each result with its first block.
+/// Reads `extents` concurrently, and returns each result with the first LBA of its extent.
 async fn read_extents(core: &Rc<Core>, extents: List<Extent>) -> List<(Lba, Result<Bytes, VolumeError>)> {
     let reads = extents.into_iter().map(|extent| {
         let core = Rc::clone(core);
@@ -156,7 +158,7 @@ async fn read_extents(core: &Rc<Core>, extents: List<Extent>) -> List<(Lba, Resu
     all(reads).await
 }
 
-/// Returns the error for a block that has a lost record.
+/// Returns the error for a block that the map records as lost.
 pub(super) fn given_up(lba: Lba) -> VolumeError {
     VolumeError::BlockLost {
         lba,
@@ -182,12 +184,12 @@ pub(crate) async fn lookup_view(
     )
 }
 
-/// Looks a block up again, in the layer in which `entry` was found. Returns `None` if that was discarded.
+/// Looks a block up again, in the layer in which `entry` was found. Returns `None` if that layer was discarded.
 async fn lookup_again(core: &Core, lba: Lba, entry: &MapEntry) -> Result<Option<Mapping>, VolumeError> {
     wait_for_map(core, || core.map().lookup_beside(lba, entry.sequence)).await
 }
 
-/// Repeats `lookup` while drives that hold part of the map are offline, as a host read waits for those that hold its data.
+/// Retries `lookup` while drives that hold part of the map are offline, just as a host read waits for offline data drives.
 async fn wait_for_map<T, F>(core: &Core, lookup: impl Fn() -> F) -> Result<T, VolumeError>
 where
     F: Future<Output = Result<T, MapError>>,
@@ -195,7 +197,7 @@ where
     loop {
         let switches = core.sharing.switches();
         match lookup().await.map_err(VolumeError::from) {
-            // Its references may be of the former snapshot of the store.
+            // The references in the result may point into the previous snapshot of the store.
             Ok(_) if core.sharing.switches() != switches => {}
             Err(error) if error.waits_for_drives() && core.state() != State::Opening => {
                 core.check_running()?;
@@ -280,7 +282,7 @@ async fn recover_extent(core: &Rc<Core>, extent: &Extent, mut read: Column) -> R
                 block if matches_checksum(core, lba, entry, &block) => (block, Some(entry.sequence)),
                 _ => reread_block(core, lba, entry).await?,
             },
-            // A drive may take long over a bad sector, so it is not read again once it is known.
+            // A drive may take long to fail on a bad sector, so a sector that is known to be bad is not read again.
             Column::Lost if extent.entries.len() == 1 => recover_and_repair(core, lba, entry, false).await?,
             Column::Lost => reread_block(core, lba, entry).await?,
             Column::Unreachable => recover_block(core, lba, entry).await?,
@@ -302,8 +304,8 @@ pub(crate) async fn read_entry(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Re
     read_extent(core, &extent).await
 }
 
-/// Reads a block of an extent that failed its checksum or had a medium error once more, on its own. Reconstructs and
-/// rewrites it if it is damaged.
+/// Rereads a single block of an extent that failed its checksum or had a medium error. If the block is damaged, reconstructs
+/// and rewrites it.
 pub(super) async fn reread_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Stored, VolumeError> {
     let Some(band) = core.band(entry.band) else {
         return recover_block(core, lba, entry).await;
@@ -344,7 +346,7 @@ async fn recover_and_repair(
     Ok((bytes, version))
 }
 
-/// Waits for the lease before bad data counts as damage: a successor may have written it, in a chunk that was reused.
+/// Waits for a valid lease before bad data counts as damage, because a later owner may have reused the chunk.
 async fn confirm_ownership(core: &Rc<Core>) -> Result<(), VolumeError> {
     match core.state() {
         // There is no lease yet and none is needed: no host command completes before the takeover is committed.
@@ -363,7 +365,7 @@ async fn still_maps(core: &Core, lba: Lba, entry: &MapEntry) -> Result<bool, Vol
     Ok(lookup_again(core, lba, entry).await? == Some(Mapping::Data(*entry)))
 }
 
-/// Reconstructs a block from the other columns. If the map now refers to another copy, reads that one instead.
+/// Reconstructs a block from the other columns. If the map now refers to another copy, reads that copy instead.
 pub(super) async fn recover_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) -> Result<Stored, VolumeError> {
     let mut entry = entry;
     let mut refreshed = false;
@@ -415,8 +417,8 @@ pub(super) async fn recover_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) ->
                 confirm_ownership(core).await?;
                 return Err(error);
             }
-            // Only a host waits for a map block, in `wait_for_map`. Checkpoints, moves and compaction can do without
-            // it.
+            // Only a host read waits for a map block, in `wait_for_map`. Checkpoints, moves and compaction can continue
+            // without the block.
             Err(error) if core.state() == State::Opening || lba >= HOST_LBA_END => return Err(error),
             Err(_) => {}
         }

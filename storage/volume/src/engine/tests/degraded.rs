@@ -1,4 +1,4 @@
-//! Columns that fail, stall, lie or are missing.
+//! Columns that fail, stall, return wrong data or are missing.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -53,7 +53,7 @@ fn a_long_read_returns_its_shards_as_segments_also_with_drives_dead() {
     fixture.set_health(4, Health::Dead);
     assert_eq!(segments(&fixture), 8);
     assert!(fixture.engine.stats().reconstructed > 0);
-    // Short extents are copied into one.
+    // Short extents are copied into one buffer.
     fixture.write_all(&Vec::from_iter((0..256).step_by(4).map(|lba| (lba, lba + 1000))));
     assert_eq!(segments(&fixture), 1);
 }
@@ -91,9 +91,9 @@ fn a_drive_that_fails_in_the_middle_of_writes_costs_no_write() {
     }
 }
 
-/// Stripes are abandoned because a drive hangs, and their blocks are written again while older stripes are still open.
-/// A crash then leaves abandoned ones at or below the end of the epoch whose blocks lie in stripes above it: with one
-/// drive more gone they cannot be decoded, and need not be.
+/// Stripes are abandoned because a drive hangs, and their blocks are written again while older stripes are still open. A
+/// crash then leaves abandoned stripes at or below the end of the epoch, whose blocks were rewritten above that end. With one
+/// more drive gone, the abandoned stripes cannot be decoded, and recovery does not need them.
 #[test]
 fn what_was_abandoned_below_the_end_of_an_epoch_and_lies_above_it_is_recovered() {
     for stalled_after in (2..60).step_by(3) {
@@ -136,7 +136,7 @@ fn what_was_abandoned_below_the_end_of_an_epoch_and_lies_above_it_is_recovered()
     }
 }
 
-/// What a hypervisor does that takes all processors away: the owner says nothing of drives that stood still with it.
+/// A hypervisor pauses all processors. The owner must not suspect drives that were paused along with the owner.
 #[test]
 fn an_owner_that_stood_still_does_not_blame_its_drives() {
     let mut fixture = Fixture::new(6, 128, GEOMETRY, 32 * MIB);
@@ -234,7 +234,7 @@ fn a_flipped_bit_is_noticed_served_around_and_repaired() {
     fixture.check_all();
 }
 
-/// A block that is read by itself takes a shorter way than several.
+/// A read of a single block takes a shorter code path than a read of several blocks.
 #[test]
 fn a_single_block_is_served_around_a_drive_that_lies_fails_or_hangs() {
     for health in [Health::Serving, Health::Dead, Health::Stalled] {
@@ -285,7 +285,7 @@ fn refuses_writes(with: BlockError) {
         "it is found out once in eight seconds"
     );
     assert_eq!(after.reconstructed, before.reconstructed);
-    // With two more gone, what it holds is needed.
+    // With two more drives dead, reads need the data on the worn drive.
     fixture.set_health(1, Health::Dead);
     fixture.set_health(2, Health::Dead);
     fixture.check_all();
@@ -299,7 +299,7 @@ fn refuses_writes(with: BlockError) {
     fixture.check_all();
 }
 
-/// A volume that lacks columns does not wait for ten seconds once there is space again.
+/// A volume that lacks columns does not wait ten seconds to retry drives that have space again.
 #[test]
 fn drives_that_refused_writes_are_asked_again_at_once_when_they_are_needed() {
     let mut fixture = Fixture::new(6, 128, GEOMETRY, 32 * MIB);
@@ -399,8 +399,8 @@ fn writes_go_on_when_drives_come_back_after_too_many_were_away() {
     fixture.check_all();
 }
 
-/// What a drive writes elsewhere lands over its other blocks: of any stripe two columns are wrong at most, on the one
-/// drive.
+/// A misdirected write is missing at its target, and overwrites other blocks of the same drive. A stripe has at most one
+/// shard on that drive.
 #[test]
 #[ignore = ".ci/full slow"]
 fn a_drive_that_misdirects_writes_costs_no_read() {
@@ -463,7 +463,7 @@ fn a_drive_that_misdirects_writes_costs_no_read() {
 
 #[test]
 fn stripes_that_are_abandoned_again_and_again_do_not_fill_the_window_for_good() {
-    // So large that chunks grow past 1 MiB, whose window is the whole band.
+    // The volume is so large that chunks grow past 1 MiB. With chunks of 1 MiB, the window is the whole band.
     let mut fixture = Fixture::new(6, 512, GEOMETRY, 4 << 30);
     let core = Rc::clone(&fixture.engine.0);
     let mut lba = 0;
@@ -508,20 +508,20 @@ fn stripes_that_are_abandoned_again_and_again_do_not_fill_the_window_for_good() 
     fixture.check_all();
 }
 
-/// Two of its three headers are on drives that come back, and the third is a bad sector.
+/// Two of the stripe's three headers are on drives that come back, and the third header is a bad sector.
 #[test]
 fn an_acknowledged_stripe_is_waited_for_when_no_header_of_it_can_be_read_for_now() {
     waits_for_a_stripe_with_a_bad_sector(0);
 }
 
-/// The same, but for the third header, which can be read. The sector behind it is bad.
+/// As above, but the third header can be read, and the payload sector after that header is bad.
 #[test]
 fn an_acknowledged_stripe_is_waited_for_when_the_payload_in_reach_is_lost() {
     waits_for_a_stripe_with_a_bad_sector(1);
 }
 
-/// Two of a stripe's three shards are on drives that come back. The third has a bad sector, so many blocks behind its
-/// header.
+/// Two of a stripe's three shards are on drives that come back. The third shard has a bad sector, `behind_header` blocks
+/// after its header.
 fn waits_for_a_stripe_with_a_bad_sector(behind_header: u64) {
     let mut fixture = Fixture::new(6, 128, GEOMETRY, 32 * MIB);
     fixture.write(0, &[1]).unwrap();
@@ -560,7 +560,7 @@ fn waits_for_a_stripe_with_a_bad_sector(behind_header: u64) {
     fixture.check_all();
 }
 
-/// More of its stripe is damaged than redundancy covers. Everything else goes on.
+/// The block's stripe has more damage than redundancy covers. All other work continues.
 #[test]
 fn a_block_that_is_lost_keeps_no_other_garbage_and_stops_no_move() {
     let settings = Settings {
@@ -587,13 +587,13 @@ fn a_block_that_is_lost_keeps_no_other_garbage_and_stops_no_move() {
     for column in lost.shape().columns(GEOMETRY) {
         let chunk = band.chunk(column).unwrap();
         let at = chunk.row_byte_offset(lost.row) / BLOCK_BYTES as u64;
-        // The same one everywhere would cancel out.
+        // Flipping the same bit in every column would cancel out.
         fixture.world.drive(chunk.drive).flip_bit(at, usize::from(column));
     }
     drop(band);
     assert!(matches!(fixture.read(0, 1), Err(BlockError::Unrecovered { .. })));
-    // The blocks beside it in the row of its stripe are lost too: they are the first 64 at most, and nobody asks for
-    // them.
+    // The other blocks in the same row of the stripe are lost too. They are among the first 64 blocks, which the test no
+    // longer reads.
     fixture.model.retain(|lba, _| *lba >= 64);
     for version in 2..40 {
         let writes: BTreeMap<u64, u64> = (0..512)
@@ -609,7 +609,7 @@ fn a_block_that_is_lost_keeps_no_other_garbage_and_stops_no_move() {
     }
 }
 
-/// One by itself and several, which take different ways.
+/// Reads single blocks and a range, because they take different code paths.
 #[test]
 fn a_damaged_block_is_served_while_the_metadata_service_does_not_answer() {
     let mut fixture = Fixture::new(6, 128, GEOMETRY, 32 * MIB);
@@ -643,7 +643,7 @@ fn a_damaged_block_is_served_while_the_metadata_service_does_not_answer() {
     assert!(fixture.engine.stats().checksum_mismatches > 0);
 }
 
-/// Merges read it again and again, and fail.
+/// Merges keep reading the lost block, and keep failing.
 #[test]
 fn a_block_of_the_map_that_is_lost_stops_no_checkpoint() {
     let mut fixture = Fixture::new(6, 128, GEOMETRY, 32 * MIB);
@@ -659,7 +659,7 @@ fn a_block_of_the_map_that_is_lost_stops_no_checkpoint() {
     for column in top.shape().columns(GEOMETRY) {
         let chunk = band.chunk(column).unwrap();
         let at = chunk.row_byte_offset(top.row) / BLOCK_BYTES as u64;
-        // The same one everywhere would cancel out.
+        // Flipping the same bit in every column would cancel out.
         fixture.world.drive(chunk.drive).flip_bit(at, usize::from(column));
     }
     drop(band);
@@ -671,8 +671,8 @@ fn a_block_of_the_map_that_is_lost_stops_no_checkpoint() {
     }
 }
 
-/// Bands are as narrow as there were drives when they were granted. Without a lease no host gets an answer, so nobody
-/// writes, and no write would open another band.
+/// A band has no more columns than there were drives when it was granted. Without a lease no host command completes, so no
+/// host writes, and no write would open another band.
 #[test]
 fn an_idle_volume_finds_other_drives_to_rest_its_lease_on() {
     let mut fixture = Fixture::new(5, 128, Geometry { k: 1, m: 1 }, 32 * MIB);
@@ -704,7 +704,7 @@ fn an_idle_volume_finds_other_drives_to_rest_its_lease_on() {
     fixture.check(0, 1);
 }
 
-/// The metadata service may be away with the drives, and stay away longer.
+/// The metadata service may go offline along with the drives, and stay offline for longer.
 #[test]
 fn writes_go_on_when_drives_come_back_while_a_grant_is_not_answered() {
     let mut fixture = Fixture::new(6, 128, GEOMETRY, 32 * MIB);
@@ -730,7 +730,7 @@ fn writes_go_on_when_drives_come_back_while_a_grant_is_not_answered() {
     fixture.check(0, 2);
 }
 
-/// A volume whose map cannot be read but for its latest changes: more drives are away than redundancy covers.
+/// Returns a volume whose map is unreadable except for the latest changes: more drives are offline than redundancy covers.
 fn without_a_part_of_the_map() -> Fixture {
     let settings = Settings {
         map: crate::map::MapSettings {
@@ -758,7 +758,7 @@ fn without_a_part_of_the_map() -> Fixture {
         fixture.world.drive(drive).set_health(Health::Dead);
     }
     drop(band);
-    // More than there was, so that both are to be merged.
+    // Change more blocks than the first run has, so that the two runs are due for a merge.
     let changes = (0..1_500).chain(3_000..4_000).map(|lba| (lba, lba + 7_000));
     for writes in changes.collect::<Vec<_>>().chunks(200) {
         fixture.write_all(writes);
@@ -820,7 +820,7 @@ fn a_host_waits_for_drives_that_a_part_of_the_map_lies_on() {
     fixture.check_all();
 }
 
-/// Its root is so long that most of it lies in blocks of their own, which are read before there is a map.
+/// The root is so long that most of it is spilled into separate blocks, which are read before the map exists.
 #[test]
 fn damage_that_is_met_while_a_volume_is_opened_is_read_around() {
     let named = VolumeIdentity {
@@ -845,8 +845,8 @@ fn damage_that_is_met_while_a_volume_is_opened_is_read_around() {
     }
 }
 
-/// Its payload is sound, so it is read all the while; one header of it is damaged, and the other on a drive that comes
-/// back.
+/// The block's payload is intact, so the block stays readable. One header of its stripe is damaged, and the other header is
+/// on a drive that comes back.
 #[test]
 fn a_band_is_not_emptied_under_a_block_whose_header_cannot_be_read_for_now() {
     const MIRROR: Geometry = Geometry { k: 1, m: 1 };

@@ -1,7 +1,7 @@
-//! Compresses, encrypts and checksums the hosts' blocks on other threads, while this one is saturated.
+//! Compresses, encrypts and checksums host blocks on other threads, while the engine's thread is saturated.
 //!
-//! A block has its sequence before it comes here, and leaves in the order of sequences. So a job that is delayed changes no
-//! outcome. All host work passes through here while any is here.
+//! A block is assigned its sequence before it enters this stage, and blocks leave in sequence order, so a delayed job changes
+//! no outcome. To keep that order, all host work passes through this stage while the stage holds any work.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -27,41 +27,41 @@ use crate::format::compressed::compress;
 /// Host work whose blocks are not in their stored form yet.
 #[derive(Default)]
 pub(super) struct Preparation {
-    /// In the order of sequences.
+    /// The closed batches, in sequence order.
     batches: RefCell<VecDeque<Batch>>,
-    /// The work behind them, which is too little for a job so far.
+    /// Work that follows the batches, and is not yet enough for a job.
     open: RefCell<List<Work>>,
-    /// Its task is running. It does as long as there is any work.
+    /// Whether the task that polls the batches is running. The task runs as long as the stage holds any work.
     is_active: Cell<bool>,
-    /// The sequences of the last work that has come, and that has left.
+    /// The sequences of the last work that has entered the stage, and of the last work that has left.
     entered: Cell<Option<Sequence>>,
     left: Cell<Option<Sequence>>,
-    /// The next stripe waits for the work up to this sequence, unless it is full.
+    /// Unless the next stripe is full, it waits for the work up to this sequence.
     awaited: Cell<Option<Sequence>>,
 }
 
 struct Batch {
     work: List<Work>,
-    /// `None` if its blocks have their stored form.
+    /// `None` if the batch's blocks are already in their stored form.
     loan: Option<Loan<Conversion>>,
 }
 
-/// What the job of a batch borrows, and its results.
+/// The data that the job of a batch borrows, and the job's results.
 struct Conversion {
     plain: List<(Lba, Sequence, Bytes)>,
     cipher: JobCipher,
-    /// One block of room for each, unless they are stored as they are.
+    /// The output buffer, with 4 KiB for each block. `None` if the volume neither compresses nor encrypts.
     stored: Option<AlignedBuf>,
     results: Vec<Converted>,
 }
 
 struct Converted {
-    /// `None` if the block is stored as it is.
+    /// The length of the stored form, or `None` if the block is stored unchanged.
     stored_bytes: Option<usize>,
     crc: u32,
 }
 
-/// Returns the blocks of one job. It then takes some tens of microseconds, or a hundred with zstd.
+/// Returns the number of blocks in one job. Such a job takes some tens of microseconds, or a hundred with zstd.
 fn job_blocks(core: &Core) -> usize {
     match core.compression.get() {
         Compression::Zstd => 8,
@@ -85,7 +85,8 @@ impl Preparation {
         batched.any(&predicate) || self.open.borrow().iter().any(&predicate)
     }
 
-    /// Whether a stripe that is not full should wait for work that is here. It does not wait for what comes meanwhile.
+    /// Whether a stripe that is not full should wait for work in this stage. The stripe does not wait for work that enters
+    /// after the first call.
     pub(super) fn is_worth_waiting_for(&self) -> bool {
         if self.is_empty() {
             return false;
@@ -115,7 +116,7 @@ pub(super) fn takes(core: &Core, parts: usize) -> bool {
     !core.write.preparation.is_empty() || core.deps.env.hands_over(is_large())
 }
 
-/// Takes work whose block, if it has one, holds what the host has written.
+/// Adds host work to this stage. If the work is a block, its data is still as the host wrote it.
 pub(super) fn add(core: &Rc<Core>, work: Work) {
     let preparation = &core.write.preparation;
     preparation.entered.set(Some(work.sequence()));
@@ -128,7 +129,7 @@ pub(super) fn add(core: &Rc<Core>, work: Work) {
     }
 }
 
-/// Gives a block its stored form and its checksum, on this thread.
+/// Converts a block to its stored form and computes its checksum, on this thread.
 #[inline]
 pub(super) fn prepare(core: &Core, work: &mut Work) {
     if let Work::Block(block) = work {
@@ -144,7 +145,7 @@ fn blocks(work: &mut [Work]) -> impl Iterator<Item = &mut BlockWork> {
     })
 }
 
-/// Makes a batch of the open work, and hands its job over or does it.
+/// Closes the open work as a batch, and either hands the conversion to another thread or converts the blocks here.
 fn close_batch(core: &Core) {
     let mut work = core.write.preparation.open.take();
     if work.is_empty() {
@@ -177,7 +178,7 @@ fn close_batch(core: &Core) {
     batches.push_back(Batch { work, loan });
 }
 
-/// Queues the batches at the front that are done. Ready when none is left.
+/// Moves the finished batches at the front to the write queue. Ready when no batch is left.
 fn poll_batches(core: &Rc<Core>, context: &mut Context<'_>) -> Poll<()> {
     let preparation = &core.write.preparation;
     close_batch(core);
@@ -241,7 +242,7 @@ impl Conversion {
     }
 }
 
-/// Does [`Core::to_stored`] into `room`. Returns `None` if the block is stored as it is.
+/// Like [`Core::to_stored`], but writes into `room`. Returns `None` if the block is stored unchanged.
 fn convert<'a>(
     compression: Compression,
     cipher: &JobCipher,
