@@ -4,8 +4,8 @@
 //! queue of a subsystem with namespaces and has passed any authentication. From then on it counts against its host NQN
 //! ([`hosts`]). Queues of subsystems that serve other agents drop their tickets, and have no limits.
 //!
-//! Connections and controllers beyond a limit are refused or replaced. Beyond its share of [`memory`] or of the thread's
-//! time ([`pace`]) a connection is not read for a while, which the peer sees as TCP back-pressure.
+//! Connections and controllers beyond a limit are refused or replaced. The target stops reading for a while from a connection
+//! that exceeds its share of [`memory`] or of the thread's time ([`pace`]). The peer sees TCP back-pressure.
 
 mod hosts;
 mod limits;
@@ -54,7 +54,8 @@ pub(crate) struct Admission {
 /// The part of a connection's state through which other connections wake it.
 struct Waiter {
     waker: RefCell<Waker>,
-    /// An admin or unauthenticated connection. It carries little, but Keep Alives and handshakes have deadlines.
+    /// Whether this is an admin or unauthenticated connection. Such a connection carries little data, but Keep Alives and
+    /// handshakes have deadlines.
     is_urgent: Cell<bool>,
     is_evicted: Cell<bool>,
     /// Work that [`Pace`] has granted to this connection alone.
@@ -83,7 +84,7 @@ impl Waiter {
     }
 }
 
-/// Counts a connection towards its limits until it is dropped.
+/// Counts a connection towards its limits until the ticket is dropped.
 pub(crate) struct Ticket {
     admission: Rc<Admission>,
     waiter: Rc<Waiter>,
@@ -116,8 +117,10 @@ impl Admission {
         self.limits.get()
     }
 
-    /// Returns how many I/O queues a new controller of a host may have. More than [`Limits::NARROW_IO_QUEUES`] are granted
-    /// only from the first quarter of the host's connections, so that a host with many volumes can connect to them all.
+    /// Returns how many I/O queues a new controller of a host may have.
+    ///
+    /// More than [`Limits::NARROW_IO_QUEUES`] are granted only from the first quarter of the host's connection limit, so that
+    /// a host with many volumes can connect to all its volumes.
     pub(crate) fn io_queues_for(&self, hostnqn: &Nqn) -> u16 {
         let limits = self.limits();
         let left = (limits.host_connections_max() / 4).saturating_sub(self.hosts.connections(hostnqn));
@@ -198,7 +201,7 @@ impl Admission {
 }
 
 impl Ticket {
-    /// Whether the connection has to close now. Call this on every poll: it also sets the task that the ticket wakes.
+    /// Whether the connection has to close now. Call this on every poll, because the call also registers the task's waker.
     pub(crate) fn is_evicted(&self, cx: &Context<'_>) -> bool {
         self.waiter.waker.borrow_mut().clone_from(cx.waker());
         self.waiter.is_evicted.get()
@@ -231,8 +234,8 @@ impl Ticket {
         Some(self)
     }
 
-    /// Whether the connection has to stop taking PDUs. If so, it is woken when it may continue, unless it waits for its own
-    /// commands or replies.
+    /// Whether the connection has to stop taking PDUs. If so, the ticket wakes the connection when it may continue, unless
+    /// the connection is waiting for its own commands or replies.
     #[inline]
     pub(crate) fn must_wait(&mut self, usage: Usage) -> bool {
         self.memory.must_wait(usage) || self.pace.must_wait(&self.waiter)
@@ -249,8 +252,8 @@ impl Ticket {
         self.memory.settle(usage);
     }
 
-    /// Records that the connection has ended. A host may replace it at once, but the `bytes` of its writes in flight count
-    /// until the ticket is dropped.
+    /// Records that the connection has ended. The host may open a replacement at once, but the `bytes` of the old
+    /// connection's writes in flight count until the ticket is dropped.
     pub(crate) fn close(&mut self, bytes: usize) {
         self.memory.close(bytes);
         if matches!(self.account, Account::Host(_)) {

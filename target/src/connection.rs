@@ -2,10 +2,11 @@
 //!
 //! Each iteration receives from the transport, passes the bytes to the queue pair, starts the resulting commands, collects
 //! the commands that devices have finished, and sends all completions together. No step waits for another: one future polls
-//! them all, so a host that does not read its completions does not keep its commands from finishing.
+//! all steps, so a host that does not read its completions does not keep its commands from finishing.
 //!
-//! The future of a command that may change data is never dropped before it completes. A connection that ends closes its
-//! socket at once, and its task stays until the last such command has left the device, counted in [`crate::outstanding`].
+//! The future of a command that may change data is never dropped before it completes. When a connection ends, the socket
+//! closes at once, but the task stays until the last such command has left the device. [`crate::outstanding`] counts these
+//! commands.
 
 mod commands;
 pub(crate) mod moving;
@@ -45,11 +46,13 @@ use crate::silence::{Heard, ReadEmpty};
 const READS_PER_TURN: usize = 4;
 
 /// With more unsent bytes than this, no further command is started. So a host that does not read its completions cannot make
-/// the target produce more of them.
+/// the target buffer ever more completions.
 const TRANSMIT_BYTES_MAX: usize = 8 << 20;
 
-/// Limit on the data that commands in execution will return, beyond which no further command is started. The data of writes
-/// does not count: writes may wait for space or drives, and must not block a read, or the TRIM that makes space.
+/// Limit on the data that commands in execution will return, beyond which no further command is started.
+///
+/// The data of writes does not count: writes may wait for space or drives, and must not block a read, or the TRIM that makes
+/// space.
 const ANSWER_BYTES_MAX: usize = 8 << 20;
 
 /// Most iterations before the task yields, so that a host that never stops sending cannot monopolise the thread.
@@ -59,8 +62,10 @@ const TURNS_MAX: usize = 8;
 /// process may have been stopped, the kernel is asked instead.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// How far a deadline may move beyond the timer before the timer is replaced. This is less than the time between two Keep
-/// Alives, so an idle association does not wake its thread for a timeout that no longer applies.
+/// How far a deadline may move beyond the timer before the timer is replaced.
+///
+/// This is less than the time between two Keep Alives, so an idle association does not wake its thread for a timeout that no
+/// longer applies.
 pub(crate) const TIMER_LAG_MAX: Duration = Duration::from_millis(100);
 
 /// How long a connection that the target ends waits for the host to read the reason and close.
@@ -75,7 +80,7 @@ enum Task {
 }
 
 impl Task {
-    /// Whether the task must run to its end after its host has gone. Only commands that change nothing may be dropped.
+    /// Whether the task must run to completion after its host has gone. Only commands that change nothing may be dropped.
     fn outlives_host(&self) -> bool {
         !matches!(self, Self::Command(command, _) if command.changes_nothing())
     }
@@ -140,7 +145,7 @@ struct Connection<X: Transport> {
     read_at: Instant,
     /// After a slow job on another thread, unread bytes may have arrived this early. Cleared once the stream is drained.
     delayed_since: Option<Instant>,
-    /// Whether the host has closed the connection, and so has abandoned the commands that are still in it.
+    /// Whether the host has closed the connection, and so has abandoned the commands that are still in the connection.
     is_deserted: bool,
     /// The deadline by which a closing connection is dropped.
     closing: Option<Instant>,
@@ -278,7 +283,7 @@ impl<X: Transport> Connection<X> {
             // would find nothing to do.
             if !progress || (is_io_queue && self.is_drained && !self.qpair.is_closing()) {
                 if self.looks_itself() {
-                    // Has this task polled again after the next poll of the event queue.
+                    // Schedules this task to run again after the next poll of the event queue.
                     let _ = pin!(yield_now()).poll(cx);
                 }
                 return Poll::Pending;
@@ -288,7 +293,8 @@ impl<X: Transport> Connection<X> {
         Poll::Pending
     }
 
-    /// Whether this is an admin queue that still has I/O queues. Closing it would end them before their commands complete.
+    /// Whether this is an admin queue that still has I/O queues. Closing the admin queue would end the I/O queues before
+    /// their commands complete.
     fn has_io_queues(&self) -> bool {
         matches!(&self.queue, Some(Queue { controller, qid: 0, .. }) if controller.has_io_queues())
     }
@@ -418,8 +424,8 @@ impl<X: Transport> Connection<X> {
         Ok(progress)
     }
 
-    /// Whether this connection busy-polls its socket instead of waiting for readiness. It does so if it is the thread's only
-    /// source of work, and has no command in execution and nothing to send.
+    /// Whether this connection busy-polls its socket instead of waiting for readiness. The connection must be the thread's
+    /// only source of work, and have no command in execution and nothing to send.
     fn looks_itself(&mut self) -> bool {
         self.source.is_alone()
             && !self.transport.may_move()
@@ -464,7 +470,8 @@ impl<X: Transport> Connection<X> {
         queue.heard
     }
 
-    /// Whether the host has closed the connection. It has then abandoned its commands, and may be retrying them elsewhere.
+    /// Whether the host has closed the connection. Such a host has abandoned its commands, and may retry them on another
+    /// path.
     fn is_closed_by_host(&mut self, now: Instant, cx: &mut Context<'_>) -> bool {
         let may_have_paused = now.saturating_duration_since(self.read_at) > PAUSE;
         self.is_deserted = self.is_deserted || self.transport.is_closed_by_peer(cx, may_have_paused);

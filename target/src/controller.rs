@@ -70,7 +70,7 @@ pub(crate) enum Transport {
     },
 }
 
-/// A request from a connection. It carries its admission to a namespace, or `None` if it names no existing namespace.
+/// A request from a connection, with its admission to a namespace. The admission is `None` if the namespace does not exist.
 pub(crate) type IoRequest = Request<Option<Admitted>>;
 
 /// How an admin command completes.
@@ -100,7 +100,7 @@ pub(crate) struct Controller {
     queues: RefCell<BTreeMap<u16, Option<Waker>>>,
     /// The commands that the host's dropped connections still have in devices. `None` for a discovery controller.
     outstanding: Option<Rc<Outstanding>>,
-    /// What the connection of each queue has proved.
+    /// The secrets that the host has proved on each queue's connection, by QID.
     proofs: RefCell<BTreeMap<u16, Proof>>,
     closed: Cell<Option<&'static str>>,
     is_draining: Cell<bool>,
@@ -183,7 +183,7 @@ impl Controller {
 
     // Lifetime of the association and its queues.
 
-    /// Ends the association, and has all its connections close.
+    /// Ends the association, and tells all its connections to close.
     pub(crate) fn close(&self, reason: &'static str) {
         if self.closed.get().is_none() {
             let Association {
@@ -205,7 +205,8 @@ impl Controller {
         }
     }
 
-    /// Records what a queue has proved. The secret may have been withdrawn since the Connect checked it.
+    /// Records the secret that a queue has proved, or ends the association if the secret was withdrawn after the Connect's
+    /// check.
     pub(crate) fn add_proof(&self, qid: u16, proof: Proof) {
         if proof.holds(&self.registry, &self.association) {
             self.proofs.borrow_mut().insert(qid, proof);
@@ -221,7 +222,8 @@ impl Controller {
         }
     }
 
-    /// Ends the association as a shutdown does: each queue stops accepting commands, completes those in flight, and closes.
+    /// Ends the association as a shutdown does: each queue stops accepting commands, completes its commands in flight, and
+    /// closes.
     pub(crate) fn drain(&self, reason: &'static str) {
         if !self.is_draining.replace(true) {
             let Association {
@@ -250,8 +252,10 @@ impl Controller {
         self.outstanding.as_ref()
     }
 
-    /// Ends the queues from QID `first` on. Each counts as outstanding until its connection has reported its commands in
-    /// devices ([`Self::leave`]), because the host's next Connect may arrive before the connection's task runs.
+    /// Ends the queues from QID `first` on.
+    ///
+    /// Each queue counts as outstanding until its connection has reported the commands that are still in devices
+    /// ([`Self::leave`]), because the host's next Connect may arrive before the connection's task runs.
     fn end_queues(&self, first: u16) {
         let ended = self.queues.borrow_mut().split_off(&first);
         if let Some(outstanding) = &self.outstanding {
@@ -323,10 +327,12 @@ impl Controller {
     }
 
     /// Records traffic from the host, which arrived no earlier than `arrived`, on a queue that was last drained at
-    /// `read_empty`. If the host was silent past its keep-alive timeout, the association ends regardless of this traffic.
+    /// `read_empty`.
+    ///
+    /// If the host was silent past its keep-alive timeout, the association ends regardless of this traffic.
     pub(crate) fn handle_traffic(&self, arrived: Instant, now: Instant, read_empty: ReadEmpty) -> Heard {
         if self.silence.duration(now) > TIMER_LAG_MAX {
-            // The admin queue's task owns the keep-alive timer, and has to move it.
+            // The admin queue's task owns the keep-alive timer, and has to move the timer's deadline.
             self.wake_admin();
         }
         let heard = self.silence.hear_delayed(arrived, now, read_empty);
@@ -390,7 +396,7 @@ impl Controller {
 
     // Events.
 
-    /// Raises an asynchronous event, which is reported if the host wants it.
+    /// Raises an asynchronous event, which is reported if the host has enabled that event.
     pub(crate) fn raise(&self, event: AsyncEvent) {
         if self.events.borrow_mut().raise(event) {
             self.wake_admin();

@@ -1,7 +1,7 @@
-//! A command with its data, and how it ends: what every transport hands to the controller model and takes from it.
+//! Requests and completions: the types that every transport exchanges with the controller model.
 //!
-//! Where the data came from (capsules, R2Ts, a guest's memory) is the transport's affair and is over when a
-//! [`Request`] is made.
+//! The transport fetches a command's data (from capsules, by R2T, or from a guest's memory) before it passes the [`Request`]
+//! on for execution.
 
 use std::time::Instant;
 
@@ -12,33 +12,33 @@ use weft_proto::nvme::opcode::NvmOpcode;
 use weft_proto::nvme::sqe::Sqe;
 use weft_proto::nvme::status::Status;
 
-/// Most data of one command (MDTS). The largest transfer a Linux host asks for, and enough for a shard.
+/// The most data in one command (MDTS). This is the largest transfer that a Linux host requests, and enough for a shard.
 pub const TRANSFER_BYTES_MAX: u32 = 1 << 20;
 
-/// Data of a command, scattered: mostly one piece, which takes no memory of its own.
+/// The data of a command, as a scatter list. The usual case of one buffer needs no allocation.
 pub type Pieces = SmallVec<[Bytes; 1]>;
 
 /// A command with all its data, to be executed.
 #[derive(Debug)]
 pub struct Request<T> {
-    /// Its entry.
+    /// The submission queue entry.
     pub sqe: Sqe,
-    /// What the host sent along.
+    /// The data that the host sent with the command.
     pub data: Pieces,
-    /// Bytes that the host will take in answer.
+    /// The most bytes that the host accepts as the command's returned data.
     pub answer_bytes_max: u32,
     /// What the caller attached when the command arrived.
     pub admitted: T,
-    /// When the last of it arrived.
+    /// When the last part of the command or its data arrived.
     pub arrived: Instant,
-    /// The first command of a fused pair, whose second this is.
+    /// If this is the second command of a fused pair, the first command.
     pub fused_first: Option<Box<Request<T>>>,
 }
 
 impl<T> Request<T> {
-    /// A command that is no part of a fused pair.
+    /// Creates a request that is not part of a fused pair.
     ///
-    /// Inlined where it is made: what is moved right after it was stored in parts stalls the processor.
+    /// Inlining is forced because moving a struct right after its fields were stored stalls the processor.
     #[inline(always)]
     pub(crate) fn new(sqe: &Sqe, data: Pieces, answer_bytes_max: u32, admitted: T, arrived: Instant) -> Self {
         Self {
@@ -51,7 +51,7 @@ impl<T> Request<T> {
         }
     }
 
-    /// Data that it moves, in either direction.
+    /// Returns the number of bytes that the command transfers, in either direction.
     pub(crate) fn bytes(&self) -> usize {
         self.data.iter().map(Bytes::len).sum::<usize>() + self.answer_bytes_max as usize
     }
@@ -62,20 +62,20 @@ impl<T> Request<T> {
         self.sqe.cid.get()
     }
 
-    /// Whether nothing changes by it, so that nobody needs to wait for its end once its host is gone.
+    /// Whether the command only reads, so that the target can drop the command once its host has gone.
     pub(crate) fn changes_nothing(&self) -> bool {
         const READING: [NvmOpcode; 3] = [NvmOpcode::READ, NvmOpcode::COMPARE, NvmOpcode::VERIFY];
         self.fused_first.is_none() && READING.contains(&NvmOpcode(self.sqe.opcode))
     }
 
-    /// A completion of this command.
+    /// Returns a completion of this command with `status`.
     #[must_use]
     pub fn complete(&self, status: Status) -> Completion {
         Completion::new(self.cid(), status)
     }
 }
 
-/// The end of a command.
+/// The outcome of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Completion {
     /// Command Identifier.
@@ -84,12 +84,12 @@ pub struct Completion {
     pub status: Status,
     /// Dwords 0 and 1.
     pub result: u64,
-    /// For the host; only with success.
+    /// Data for the host. Sent only if the status is success.
     pub data: Pieces,
 }
 
 impl Completion {
-    /// Of the command with this identifier, without a result or data.
+    /// Creates a completion of the command `cid`, without a result or data.
     #[must_use]
     pub fn new(cid: u16, status: Status) -> Self {
         Self {
@@ -100,14 +100,14 @@ impl Completion {
         }
     }
 
-    /// With a result.
+    /// Sets the result (dwords 0 and 1).
     #[must_use]
     pub fn with_result(mut self, result: u64) -> Self {
         self.result = result;
         self
     }
 
-    /// With data for the host.
+    /// Sets the data for the host.
     #[must_use]
     #[inline]
     pub fn with_data(mut self, data: impl Into<Pieces>) -> Self {
@@ -124,7 +124,7 @@ pub(crate) enum Transfer {
     ToHost,
 }
 
-/// By the two low bits of the opcode, or of FCTYPE for fabrics commands ("Opcodes", data transfer).
+/// Returns the direction from the two low bits of the opcode, or of FCTYPE for fabrics commands ("Opcodes", data transfer).
 pub(crate) fn direction(sqe: &Sqe) -> Transfer {
     let code = if FabricsCommand::is_fabrics(sqe) {
         sqe.nsid.get() as u8

@@ -18,16 +18,18 @@ use super::cid_set::CidSet;
 use super::{CAPSULE_BYTES_MAX, H2C_DATA_BYTES_MAX, R2T_BYTES_MAX};
 use crate::request::{Completion, Pieces, Request, TRANSFER_BYTES_MAX, Transfer, direction};
 
-/// Returns how many bytes of a transfer count against [`R2T_BYTES_MAX`]. A transfer that would fit a capsule counts as 0:
-/// the queue's entries bound such transfers, as they bound in-capsule data, and it may be the TRIM that other commands wait
-/// for.
+/// Returns how many bytes of a transfer count against [`R2T_BYTES_MAX`].
+///
+/// A transfer that would fit a capsule counts as 0. The queue's size already bounds such transfers, as it bounds in-capsule
+/// data, and a small transfer may belong to the TRIM that other commands wait for.
 fn counted(bytes: u32) -> u32 {
     if bytes > CAPSULE_BYTES_MAX { bytes } else { 0 }
 }
 
 /// A received buffer shorter than this is copied if more data of the command is awaited, because a slice keeps its whole
-/// receive buffer of a few hundred KiB alive. Hosts send PDUs of [`H2C_DATA_BYTES_MAX`], except for the last PDU of a
-/// command, which does not have to wait.
+/// receive buffer of a few hundred KiB alive.
+///
+/// Hosts send PDUs of [`H2C_DATA_BYTES_MAX`], except for the last PDU of a command, which does not have to wait.
 const LENT_BYTES_MIN: usize = H2C_DATA_BYTES_MAX as usize / 2;
 
 /// The state of the queue pair, which determines what the host may send next.
@@ -197,8 +199,10 @@ impl<T, W: Wire> Commands<T, W> {
         }
     }
 
-    /// Records that the Connect requires authentication. Its completion follows. Until [`Self::handle_connected`], only
-    /// authentication commands are returned to the caller, and the deadline still applies.
+    /// Records that the Connect requires authentication. Pass the Connect's completion afterwards.
+    ///
+    /// Until [`Self::handle_connected`], only authentication commands are returned to the caller, and the deadline still
+    /// applies.
     pub(crate) fn handle_challenged(&mut self, connect: Connect) {
         if matches!(self.state, State::Connecting) {
             self.state = State::Authenticating;
@@ -453,8 +457,11 @@ impl<T, W: Wire> Commands<T, W> {
         !self.receiving.is_empty()
     }
 
-    /// Handles the next `length` bytes of a command's data, which must be awaited. `data` is `None` if they were damaged.
-    /// Returns the request if it is complete. Its time of arrival is `arrived`, or else that of its capsule.
+    /// Handles the next `length` bytes of a command's data, which must be awaited. `data` is `None` if the bytes were
+    /// damaged.
+    ///
+    /// Returns the request once it has all its data. The request's arrival time is `arrived` if given, or else the arrival
+    /// time of the capsule.
     pub(crate) fn handle_data(
         &mut self,
         cid: u16,

@@ -1,6 +1,7 @@
-//! The reservation table of a namespace that several threads serve, and its file.
+//! The reservation table of a namespace that several threads serve, and the file that persists the table.
 //!
-//! Each thread checks commands against a copy of its own. A change is made here, and completes only when every copy has it.
+//! Each thread checks commands against its own copy of the table. A change is made to the shared table, and completes only
+//! when every copy has applied the change.
 
 use std::path::PathBuf;
 use std::pin::pin;
@@ -20,7 +21,7 @@ pub struct SharedReservations {
     pub(super) uuid: [u8; 16],
     pub(super) is_single_path: AtomicBool,
     path: Option<PathBuf>,
-    /// Held by the thread that writes the file, so that a dropped caller cannot let two write at once.
+    /// Held by the thread that writes the file, so that no second write can start if the caller's future is dropped.
     writing: Arc<tokio::sync::Mutex<()>>,
     state: Mutex<State>,
     /// Notified when a copy has made progress or is gone.
@@ -38,14 +39,14 @@ struct State {
     copies: Vec<TableCopy>,
 }
 
-/// What one thread has yet to do, and how far it is.
+/// The progress of one thread's copy of the table, and the changes that the copy has yet to apply.
 struct TableCopy {
     news: News,
-    /// The version that it checks commands against.
+    /// The version that the thread checks commands against.
     applied: u64,
-    /// None of its commands is in execution that a Preempt and Abort up to this version has ended.
+    /// The thread no longer executes any command that a Preempt and Abort up to this version has aborted.
     drained: u64,
-    /// Its commands may still be in execution, and nobody will tell when they end.
+    /// Whether the copy is closed. The thread's commands may still be executing, and their end will not be reported.
     is_closed: bool,
     waker: Waker,
 }
@@ -57,7 +58,7 @@ pub(super) struct News {
     pub(super) notices: Vec<Notice>,
 }
 
-/// How far the other copies have to be.
+/// The stage that the other copies have to reach for a version.
 #[derive(Clone, Copy)]
 pub(super) enum Stage {
     Applied,
@@ -100,10 +101,10 @@ impl SharedReservations {
         self.state().version
     }
 
-    /// Adds a copy, and returns its index, its version and its table. `waker` is woken when it has to catch up.
+    /// Adds a copy, and returns its index, version and table. `waker` is woken when the copy has to catch up.
     pub(super) fn add_copy(&self, waker: Waker) -> (usize, u64, ReservationTable) {
         let mut state = self.state();
-        // A copy that was alone has not reported its progress.
+        // A copy does not report its progress while it is the only copy, so wake it to report now.
         state.copies.iter().for_each(|copy| copy.waker.wake_by_ref());
         let version = state.version;
         state.copies.push(TableCopy {
@@ -121,7 +122,8 @@ impl SharedReservations {
         self.progress.notify_waiters();
     }
 
-    /// Changes the table. Returns the new version, and the hosts whose commands are to end if the change `aborts`.
+    /// Changes the table. Returns the new version and, if `aborts` is set, the preempted hosts, whose commands must be
+    /// aborted.
     pub(super) fn change(
         &self,
         aborts: bool,
@@ -142,14 +144,15 @@ impl SharedReservations {
         Ok((state.version, aborted))
     }
 
-    /// Returns the latest version, if it is not `have`, with what `copy` has to do for it.
+    /// Returns the latest version and table, with the effects that `copy` has to apply. Returns `None` if that version is
+    /// `have`.
     pub(super) fn take_news(&self, copy: usize, have: u64) -> Option<(u64, ReservationTable, News)> {
         let mut state = self.state();
         let news = std::mem::take(&mut state.copies[copy].news);
         (state.version != have).then(|| (state.version, state.table.clone(), news))
     }
 
-    /// Notes that `copy` has applied `version`, and whether it has drained it too.
+    /// Records that `copy` has applied `version` and, if `is_drained` is set, that the aborted commands have ended.
     pub(super) fn acknowledge(&self, copy: usize, version: u64, is_drained: bool) {
         let mut state = self.state();
         let copy = &mut state.copies[copy];
@@ -204,7 +207,7 @@ impl SharedReservations {
             if state.stored >= wanted || !ptpl && !state.stored_ptpl {
                 return Ok(());
             }
-            // An attempt that fails may have replaced the file all the same.
+            // Even a write that fails may have replaced the file.
             state.stored_ptpl |= ptpl;
             (file::encode(self.uuid, &state.table), ptpl, state.version)
         };

@@ -1,7 +1,7 @@
-//! Submission and completion queues in guest memory: where they are and how far both sides have come.
+//! Submission and completion queues in guest memory: their addresses, heads and tails.
 //!
-//! A command is taken from a submission queue only when its completion has a place: completions never wait for the
-//! host, and what is in execution is bounded by the completion queue.
+//! A command is taken from a submission queue only when a slot in the completion queue can be reserved. So completions never
+//! wait for the host, and the size of the completion queue bounds the commands in execution.
 
 use serde::{Deserialize, Serialize};
 use weft_proto::nvme::cqe::Cqe;
@@ -10,13 +10,15 @@ use weft_proto::nvme::status::Status;
 use crate::controller::IoRequest;
 use crate::guest::memory::{Fault, GuestMemory};
 
-/// Bytes of entries.
+/// The sizes of queue entries, in bytes.
 const SQE_BYTES: u64 = 64;
 const CQE_BYTES: u64 = 16;
 
-/// What a doorbell in memory has said. A host that has rung it there counts by it alone: what it writes to the register
-/// too is of some moment before, and only says that there is something new. A host that never has counts by the
-/// register.
+/// The last value seen in a shadow doorbell: a doorbell in guest memory.
+///
+/// Once a host has written the shadow doorbell, only the shadow value counts. A value that the host also writes to the
+/// register may be older, and only signals new work. For a host that has never written the shadow doorbell, the register
+/// counts.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Shadow {
     value: u32,
@@ -24,12 +26,12 @@ pub(super) struct Shadow {
 }
 
 impl Shadow {
-    /// A doorbell that was written by this side, to what is known.
+    /// Returns the state of a shadow doorbell that the controller itself has set to `value`, the known head or tail.
     pub(super) fn adopted(value: u32) -> Self {
         Self { value, rung: false }
     }
 
-    /// Takes note of what is in memory; answers it if the host rang there since the last look.
+    /// Records the `value` read from guest memory. Returns the value if the host has changed it since the last poll.
     pub(super) fn look(&mut self, value: u32) -> Option<u32> {
         let rung = value != self.value;
         self.value = value;
@@ -37,7 +39,7 @@ impl Shadow {
         rung.then_some(value)
     }
 
-    /// What counts when the register was written.
+    /// Returns the doorbell value that applies after the host has written `register` to the doorbell register.
     pub(super) fn counts(&self, register: u32) -> u32 {
         if self.rung { self.value } else { register }
     }
@@ -48,18 +50,18 @@ pub(super) struct SubmissionQueue {
     pub(super) address: u64,
     pub(super) entries: u32,
     pub(super) cqid: u16,
-    /// Up to where commands were taken.
+    /// The index of the next command to take.
     pub(super) head: u32,
-    /// Up to where the host has put commands, as far as is known.
+    /// The last known index at which the host will put its next command.
     pub(super) tail: u32,
-    /// The event index that was told last.
+    /// The event index that was last written to guest memory.
     pub(super) event: u32,
     pub(super) shadow: Shadow,
     /// Commands in execution.
     pub(super) running: usize,
     /// The first half of a fused pair, which waits for the second.
     pub(super) fused: Option<IoRequest>,
-    /// The command that deletes the queue, once all others are done.
+    /// The CID of a Delete I/O Submission Queue command that waits for the queue's commands in execution.
     pub(super) deleting: Option<u16>,
 }
 
@@ -79,12 +81,12 @@ impl SubmissionQueue {
         }
     }
 
-    /// Where the next command is.
+    /// Returns the guest address of the next command.
     pub(super) fn next_at(&self) -> u64 {
         self.address.wrapping_add(u64::from(self.head) * SQE_BYTES)
     }
 
-    /// Takes the host's word on its tail; `false` if it cannot be.
+    /// Sets the tail to the host's doorbell value. Returns `false` if the value is outside the queue.
     pub(super) fn set_tail(&mut self, tail: u32) -> bool {
         let valid = tail < self.entries;
         if valid {
@@ -93,18 +95,18 @@ impl SubmissionQueue {
         valid
     }
 
-    /// The entry before the head, around the end.
+    /// Returns the index before the head, with wrap-around.
     pub(super) fn before_head(&self) -> u32 {
         before(self.head, self.entries)
     }
 
-    /// The entry after the head, around the end.
+    /// Returns the index after the head, with wrap-around.
     pub(super) fn after_head(&self) -> u32 {
         (self.head + 1) % self.entries
     }
 }
 
-/// The entry before another one of a queue, around the end.
+/// Returns the index before `entry` in a queue of `entries`, with wrap-around.
 fn before(entry: u32, entries: u32) -> u32 {
     entry.checked_sub(1).unwrap_or(entries - 1)
 }
@@ -115,18 +117,18 @@ pub(super) struct CompletionQueue {
     pub(super) address: u64,
     pub(super) entries: u32,
     pub(super) vector: Option<u16>,
-    /// Up to where the host has taken completions, as far as is known.
+    /// The last known index of the next completion that the host will take.
     pub(super) head: u32,
     pub(super) shadow: Shadow,
-    /// Where the next completion goes.
+    /// The index of the next completion to post.
     tail: u32,
     phase: bool,
-    /// Places for commands in execution.
+    /// The number of slots that are reserved for commands in execution.
     #[serde(skip)]
     reserved: u32,
-    /// Submission queues that complete here.
+    /// The number of submission queues that use this completion queue.
     pub(super) submission_queues: u32,
-    /// Something was posted that the host has not been interrupted for.
+    /// Whether a completion was posted for which the host has had no interrupt yet.
     pub(super) fresh: bool,
 }
 
@@ -146,7 +148,7 @@ impl CompletionQueue {
         }
     }
 
-    /// Returns it as it is without commands in execution, if it is sound.
+    /// Returns a copy without reserved slots or submission queues, or `None` if the size or an index is invalid.
     pub(super) fn idle(&self) -> Option<Self> {
         let is_sound =
             (2..=4096).contains(&self.entries) && self.head < self.entries && self.tail < self.entries;
@@ -157,17 +159,17 @@ impl CompletionQueue {
         })
     }
 
-    /// Places that are neither full nor spoken for.
+    /// Returns the number of slots that are neither full nor reserved.
     pub(super) fn room(&self) -> u32 {
         (self.entries - 1).saturating_sub(self.used() + self.reserved)
     }
 
-    /// Completions that the host has not taken.
+    /// Returns the number of completions that the host has not taken.
     pub(super) fn used(&self) -> u32 {
         (self.tail + self.entries - self.head) % self.entries
     }
 
-    /// Takes the host's word on its head; `false` if it cannot be: it took what was not there.
+    /// Sets the head to the host's doorbell value. Returns `false` if the value is outside the queue or beyond the tail.
     pub(super) fn set_head(&mut self, head: u32) -> bool {
         if head >= self.entries || (head + self.entries - self.head) % self.entries > self.used() {
             return false;
@@ -176,7 +178,7 @@ impl CompletionQueue {
         true
     }
 
-    /// The entry before the head, around the end.
+    /// Returns the index before the head, with wrap-around.
     pub(super) fn before_head(&self) -> u32 {
         before(self.head, self.entries)
     }
@@ -185,12 +187,12 @@ impl CompletionQueue {
         self.reserved += 1;
     }
 
-    /// A command that was taken will not complete for now: an event request that waits.
+    /// Releases the slot of a command that will not complete for now: a parked Asynchronous Event Request.
     pub(super) fn release(&mut self) {
         self.reserved -= 1;
     }
 
-    /// Writes a completion to a place that was reserved. After a fault it is still reserved.
+    /// Writes a completion to a reserved slot. After a fault, the slot stays reserved.
     pub(super) fn post(
         &mut self,
         memory: &GuestMemory,
