@@ -24,6 +24,7 @@
 //! - `iscsi`: agents in a guest use LUNs of LIO: reservations, an outage in mid-write, a new session and a forced move.
 //! - `zns`, `null-blk`: agents in a guest use zoned drives through a restart, a rebuild, `weft recover` and an erasure.
 //! - `rdma`: agents in a guest serve Linux's host over Soft-RoCE while an owner is killed, and use nvmet-rdma as a drive.
+//! - `rdma-loss`: two agents keep their association, and complete each write in time, while their link drops packets.
 //! - `debian`: the package is installed as the manual says, on several kinds of NVMe drive, which are reset, pulled and reordered.
 //! - `protection`, `frozen-queue`: an agent in a guest has a drive with protection information, and a drive that hangs.
 //! - `smart`: an agent in a guest reports the SMART data of an NVMe drive.
@@ -44,6 +45,7 @@ mod nvme;
 mod ocfs2;
 mod power;
 mod rdma;
+mod rdma_loss;
 mod smart;
 mod tls;
 mod zoned;
@@ -71,11 +73,12 @@ const GUEST_HOSTNQN: &str = "nqn.2014-08.org.nvmexpress:uuid:6b1f2c3d-0000-4000-
 type Test = fn(&Path) -> anyhow::Result<()>;
 
 /// The name, title and function of each test. The longest tests come first, so that none is left to run alone at the end.
-const TESTS: [(&str, &str, Test); 25] = [
+const TESTS: [(&str, &str, Test); 26] = [
     ("debian", "the package on Debian 12", debian::test),
     ("zns", "ZNS drives with zones of a real size", zoned::zns),
     ("null-blk", "small zones that fill up", zoned::null_blk),
     ("rdma", "NVMe over Soft-RoCE", rdma::test),
+    ("rdma-loss", "Soft-RoCE over a lossy link", rdma_loss::test),
     ("power", "mounts through a shutdown and a power cut", power::test),
     (
         "tls-keys",
@@ -131,9 +134,9 @@ const TESTS: [(&str, &str, Test); 25] = [
     ("smart", "an agent reads a drive's SMART data", smart::test),
 ];
 
-/// These tests run only if they are named. Their three agents share emulated CPUs, where unoptimised builds miss their
+/// These tests run only if they are named. Their agents share emulated CPUs, where unoptimised builds miss their
 /// heartbeats.
-const NEED_OPTIMISED_BINARY: [&str; 2] = ["rdma", "debian"];
+const NEED_OPTIMISED_BINARY: [&str; 3] = ["rdma", "rdma-loss", "debian"];
 
 fn main() -> anyhow::Result<()> {
     let mut arguments = std::env::args_os().skip(1);
