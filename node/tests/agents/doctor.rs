@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use serde_json::Value;
 use weft_node::local_cluster::Agents;
 
-use crate::common::{agents, expect_refusal, folder, secure_cluster};
+use crate::common::{agents, cluster, expect_refusal, folder, secure_cluster};
 use crate::security::create_credential;
 
 /// Returns the findings. The exit code must follow the verdict, which depends on this machine's speed and limits.
@@ -117,4 +117,38 @@ fn a_cluster_is_examined_through_one_agent_and_only_by_an_administrator() {
     );
     assert_eq!(matching(&findings, "latency", "").len(), 2);
     assert!(matching(&findings, "bandwidth", "").is_empty());
+}
+
+#[test]
+fn a_drive_of_another_cluster_an_open_image_and_a_used_cache_device_are_findings() {
+    let folder = folder();
+    let mut agents = cluster(folder.path(), 1, 128);
+    agents.kill(0).unwrap();
+    let labelled = &agents.list[0].config.drives[0].path;
+    let [image, cache, file, data_dir] =
+        ["guest.img", "cache.img", "new.toml", "new"].map(|name| folder.path().join(name));
+    let guest = fs::File::create(&image).unwrap();
+    guest.set_len(128 << 20).unwrap();
+    guest.write_all_at(b"a guest's disk", 64 << 20).unwrap();
+    fs::write(&cache, vec![7; 64 << 20]).unwrap();
+    let config = format!(
+        "name = 'new'\ndata_dir = {data_dir:?}\n[[drive]]\npath = {labelled:?}\n[[drive]]\npath = {image:?}\n\
+         [engine]\nread_cache = {cache:?}"
+    );
+    fs::write(&file, config).unwrap();
+
+    let findings = doctor(&agents, &["--config", file.to_str().unwrap()]);
+    for (text, verdict) in [
+        ("has not served under this name", "warning"),
+        ("guest.img: it is in use", "error"),
+        ("cannot be the read cache: it holds other data", "warning"),
+    ] {
+        let verdicts = Vec::from_iter(
+            matching(&findings, "drive", text)
+                .iter()
+                .map(|found| &found["verdict"]),
+        );
+        assert_eq!(verdicts, [verdict], "{text}: {findings:#?}");
+    }
+    assert!(matching(&findings, "drive_sync", "a durable write").is_empty());
 }

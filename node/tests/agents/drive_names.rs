@@ -251,3 +251,49 @@ fn a_drive_in_service_is_not_overwritten_through_a_loop_device() {
         "has locked",
     );
 }
+
+#[test]
+#[ignore = "needs root and loop devices"]
+fn a_new_cache_leaves_the_cache_of_another_agent_alone() {
+    let folder = folder();
+    let mut agents = cluster(folder.path(), 1, 128);
+    let [other, blank] = ["other.img", "blank.img"].map(|name| folder.path().join(name));
+    [&other, &blank].into_iter().for_each(|path| create(path));
+    let signed = fs::File::options().write(true).open(&other).unwrap();
+    signed.write_all_at(b"Weft read cache\n", 0).unwrap();
+    let [_other_device, device] = [&other, &blank].map(|path| Loop::of(path));
+    restart(&mut agents, |agents| {
+        rewrite_config(agents, folder.path(), 0, |config| {
+            config.engine.read_cache = Some(device.0.clone());
+        });
+    });
+    wait_for_health(&agents, "name the cache by its link");
+    agents.kill(0).unwrap();
+    assert!(fs::read(&blank).unwrap().iter().all(|byte| *byte == 0));
+}
+
+#[test]
+#[ignore = "needs root and loop devices"]
+fn recovery_names_a_drive_to_which_no_entry_leads() {
+    let folder = folder();
+    let mut agents = cluster(folder.path(), 1, 128);
+    let blank = folder.path().join("blank.img");
+    create(&blank);
+    agents.kill(0).unwrap();
+    let config = &agents.list[0].config;
+    let [original, name] = [&config.drives[0].path, &blank].map(|path| Loop::of(path));
+    let new_data_dir = folder.path().join("reinstalled");
+    rewrite_config(&agents, folder.path(), 0, |config| {
+        config.data_dir = new_data_dir.clone();
+        config.drives = vec![DriveConfig::new(name.0.clone())];
+    });
+    agents.start(0).unwrap();
+    let stable = weft_block::drive::names::stable(&original.0);
+    let is_named = |agents: &Agents| {
+        let output = agents.weft(&["recover", "--dry-run"]).unwrap();
+        let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        said.contains("its name may have changed") && said.contains(stable.to_str().unwrap())
+    };
+    agents.wait_until("recover names the drive", is_named).unwrap();
+    agents.kill(0).unwrap();
+}

@@ -157,16 +157,31 @@ impl Site {
             .collect();
         match found.keys().collect::<Vec<_>>()[..] {
             [id] => Ok(*id),
-            [] => Err(Error::Refused(
-                "no drive with a Weft label was found; name the drives in each agent's configuration, also those that \
-                 were added with `weft drive add`, and give the agents' addresses with --cluster"
-                    .into(),
-            )),
+            [] => Err(self.no_label()),
             _ => Err(Error::Refused(format!(
                 "there are several clusters: {}; leave the other clusters' agents and drives out",
                 listed.join(", ")
             ))),
         }
+    }
+
+    /// Returns the refusal for a site without labels, with what each agent has found in a label's place.
+    fn no_label(&self) -> Error {
+        let mut lines = vec![
+            "no drive with a Weft label was found; name the drives in each agent's configuration, also those that were added \
+             with `weft drive add`, and give the agents' addresses with --cluster"
+                .to_owned(),
+        ];
+        for (_, report) in &self.agents {
+            lines.extend(report.drives.iter().filter_map(|drive| {
+                let reason = drive.label.as_ref().err()?;
+                Some(format!(
+                    "drive {} of {}: {reason}",
+                    drive.location, report.node.name
+                ))
+            }));
+        }
+        Error::Refused(lines.join("\n"))
     }
 
     /// Returns the newest catalog of a label, or else of a map.
