@@ -21,6 +21,7 @@
 
 mod error;
 mod lock;
+mod loops;
 mod lun;
 #[doc(hidden)]
 pub mod names;

@@ -12,23 +12,27 @@ const KERNEL_PREFIXES: [&str; 10] = [
     "nvme", "sd", "vd", "xvd", "dm-", "md", "loop", "pmem", "nbd", "mmcblk",
 ];
 
-/// Links that are only other spellings of that order.
-const NUMBERED_DIRECTORIES: [&str; 2] = ["/dev/block", "/dev/disk/by-diskseq"];
+/// Links that are only other spellings of that order, and links by a device's contents, which end when Weft takes the device.
+const UNSTABLE_DIRECTORIES: [&str; 4] = [
+    "/dev/block",
+    "/dev/disk/by-diskseq",
+    "/dev/disk/by-uuid",
+    "/dev/disk/by-label",
+];
 
-/// udev's directories of stable links, the best first. A link by path names a slot, so it comes last. Links by the contents of
-/// a device, such as `by-uuid`, end when Weft takes the device.
+/// udev's directories of stable links, the best first. A link by path names a slot, so it comes last.
 const STABLE_DIRECTORIES: [&str; 3] = ["by-id", "by-partuuid", "by-path"];
 
-/// Whether `path` may lead to another device after a boot, as `/dev/nvme1n1` does. The device need not exist.
+/// Whether `path` may lead to another device or to none after a boot, as `/dev/nvme1n1` does. The device need not exist.
 #[must_use]
 pub fn is_unstable(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let is_kernels = || KERNEL_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) && !path.is_symlink();
     path.parent().is_some_and(|parent| {
         parent == Path::new("/dev") && is_kernels()
-            || NUMBERED_DIRECTORIES
+            || UNSTABLE_DIRECTORIES
                 .iter()
-                .any(|numbered| parent == Path::new(numbered))
+                .any(|directory| parent == Path::new(directory))
     })
 }
 
@@ -162,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_names_in_the_kernels_order_are_unstable() {
+    fn only_names_by_the_kernels_order_or_by_contents_are_unstable() {
         for path in [
             "/dev/nvme1n1",
             "/dev/sdb2",
@@ -170,6 +174,7 @@ mod tests {
             "/dev/dm-3",
             "/dev/block/8:16",
             "/dev/disk/by-diskseq/9",
+            "/dev/disk/by-uuid/1234",
         ] {
             assert!(is_unstable(Path::new(path)), "{path}");
         }

@@ -53,6 +53,12 @@ fn always_claims_rotation(directory: &Path) -> bool {
         || lower.peek().is_some() && lower.all(|disk| always_claims_rotation(&disk))
 }
 
+/// Returns the text of the file `name` in `directory`, without its line end.
+pub(super) fn attribute(directory: &Path, name: &str) -> Option<String> {
+    let text = std::fs::read_to_string(directory.join(name)).ok()?;
+    Some(text.trim_end_matches('\n').to_owned())
+}
+
 /// Returns the longest write that the kernel does not split, whichever pages hold its data. `queue` reads an attribute of the
 /// disk's queue.
 pub(super) fn command_bytes_max(queue: impl Fn(&str) -> Option<String>) -> u32 {

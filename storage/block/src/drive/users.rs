@@ -4,57 +4,97 @@ use std::fs::File;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::SeekFrom;
+use rustix::fs::{Mode, OFlags, SeekFrom};
 use rustix::io::Errno;
 
+use super::loops::Loop;
 use super::names::{Identity, device_node};
-use super::sysfs::{device_directory, entries, whole_disk};
+use super::probe::Access;
+use super::sysfs::{attribute, device_directory, entries, whole_disk};
 use super::{Drive, lock};
 
 /// A file or device that has some of a drive's bytes.
 struct Layer {
-    path: PathBuf,
     identity: Identity,
+    /// `None` for a backing file that is deleted, or out of this process's sight.
+    path: Option<PathBuf>,
 }
 
 impl Layer {
     fn at(path: PathBuf) -> Option<Self> {
-        Identity::at(&path).map(|identity| Self { path, identity })
+        let identity = Identity::at(&path)?;
+        Some(Self {
+            identity,
+            path: Some(path),
+        })
     }
 
     /// Whether `path` leads to this layer. A path with another file name is not looked up, since it may lie on a network file system
     /// that hangs.
     fn is_at(&self, path: &Path) -> bool {
-        (path.starts_with("/dev") || path.file_name() == self.path.file_name())
-            && Identity::at(path) == Some(self.identity)
+        let has_name = self
+            .path
+            .as_ref()
+            .is_some_and(|own| own.file_name() == path.file_name());
+        (path.starts_with("/dev") || has_name) && Identity::at(path) == Some(self.identity)
     }
+
+    /// Whether `descriptor`, an entry of `/proc/PID/fd`, is this layer under any name. A file system that may hang is asked only
+    /// if the inode's number matches.
+    fn is_open_as(&self, descriptor: &Path) -> bool {
+        let may_match = match self.identity {
+            Identity::Device(_) => descriptor
+                .read_link()
+                .is_ok_and(|target| target.starts_with("/dev")),
+            Identity::File { inode, .. } => inode_of(descriptor) == Some(inode),
+        };
+        may_match && Identity::at(descriptor) == Some(self.identity)
+    }
+}
+
+fn inode_of(descriptor: &Path) -> Option<u64> {
+    let directory = descriptor.parent()?.with_file_name("fdinfo");
+    let info = attribute(&directory, descriptor.file_name()?.to_str()?)?;
+    let number = info.lines().find_map(|line| line.strip_prefix("ino:"))?;
+    number.trim().parse().ok()
 }
 
 impl Drive {
     /// Returns who else uses the drive, as in "as /dev/loop0". It finds the kernel's loop devices and NVMe target, and locks on a
-    /// disk's partitions, on a partition's disk, and on what backs a loop device.
+    /// disk's partitions, on a partition's disk, and on what backs a loop device. For a drive that is only open for reading, it also
+    /// finds the users that the lock would keep out.
     ///
     /// With `counts_readers`, any other process that has the drive open counts too, as far as this process may see it.
     ///
     /// # Errors
-    /// The process has no descriptor left.
+    /// The process has no descriptor or thread left.
     #[doc(hidden)]
     pub async fn other_user(&self, counts_readers: bool) -> std::io::Result<Option<String>> {
         let file = File::from(self.0.shared.file.try_clone()?);
         let identity = self.identity();
+        let is_locked = self.0.shared.access == Access::Exclusive;
         let find = move || {
-            let path = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).unwrap_or_default();
-            let mut layers = vec![Layer { path, identity }];
+            let path = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok();
+            let mut layers = vec![Layer { identity, path }];
             let mut own_loops = Vec::new();
             add_overlapping(identity, &mut layers, &mut own_loops);
-            let user = kernel_user(&layers, &own_loops).or_else(|| locked_layer(&layers[1..]));
+            let user = other_loop(&layers, &own_loops)?
+                .or_else(|| target_namespace(&layers))
+                .or_else(|| locked_layer(&layers[usize::from(is_locked)..]))
+                .or_else(|| {
+                    // The exclusive open of a loop device does not extend to a block device below it.
+                    let backing = own_loops.iter().map(|device| device.backing);
+                    backing
+                        .chain((!is_locked).then_some(identity))
+                        .find_map(held_device)
+                });
             if user.is_some() || !counts_readers {
-                return user;
+                return Ok(user);
             }
-            process_user(&layers)
-                .or_else(|| is_file_in_use(&file, identity).then(|| "by another process".to_owned()))
+            Ok(process_user(&layers)
+                .or_else(|| is_file_in_use(&file, identity).then(|| "by another process".to_owned())))
         };
-        Ok(tokio::task::spawn_blocking(find).await?)
+        tokio::task::spawn_blocking(find).await?
     }
 }
 
@@ -65,73 +105,70 @@ fn is_file_in_use(file: &File, identity: Identity) -> bool {
         && lock::is_open_elsewhere(file)
 }
 
-fn attribute(directory: &Path, name: &str) -> Option<String> {
-    let text = std::fs::read_to_string(directory.join(name)).ok()?;
-    Some(text.trim_end_matches('\n').to_owned())
-}
-
-/// Adds the partitions of a disk or the disk of a partition, and what backs a loop device. `own_loops` gets the sysfs directories
-/// of the loop devices on that way.
-fn add_overlapping(own: Identity, layers: &mut Vec<Layer>, own_loops: &mut Vec<PathBuf>) {
+/// Adds the partitions of a disk or the disk of a partition, and what backs a loop device. `own_loops` gets the loop devices on
+/// that way.
+fn add_overlapping(own: Identity, layers: &mut Vec<Layer>, own_loops: &mut Vec<Loop>) {
     let Identity::Device(number) = own else { return };
     let directory = device_directory(number);
     let disk = whole_disk(directory.clone());
     let mut others = Vec::from_iter(entries(&directory).filter(|entry| entry.join("partition").exists()));
     others.extend((disk != directory).then(|| disk.clone()));
     layers.extend(others.iter().filter_map(|other| Layer::at(device_node(other)?)));
-    if let Some(backing) = attribute(&disk, "loop/backing_file").and_then(|path| Layer::at(path.into())) {
-        own_loops.extend(disk.canonicalize());
-        let identity = backing.identity;
-        layers.push(backing);
+    if let Some(device) = Loop::at(&disk) {
+        let identity = device.backing;
+        let path = device.backing_path.clone();
+        layers.push(Layer { identity, path });
+        own_loops.push(device);
         add_overlapping(identity, layers, own_loops);
     }
 }
 
 fn locked_layer(layers: &[Layer]) -> Option<String> {
     let is_locked =
-        |layer: &&Layer| File::open(&layer.path).is_ok_and(|file| lock::is_range_locked(&file) == Ok(true));
-    let layer = layers.iter().find(is_locked)?;
-    Some(format!("by a process that has locked {}", layer.path.display()))
+        |path: &&PathBuf| File::open(path).is_ok_and(|file| lock::is_range_locked(&file) == Ok(true));
+    let path = layers
+        .iter()
+        .filter_map(|layer| layer.path.as_ref())
+        .find(is_locked)?;
+    Some(format!("by a process that has locked {}", path.display()))
 }
 
-/// Whether two loop devices, given by their sysfs directories, use separate parts of one backing file.
-fn are_disjoint(first: &Path, second: &Path) -> bool {
-    let number = |device, name| {
-        attribute(device, name)
-            .and_then(|text| text.parse::<u64>().ok())
-            .unwrap_or(0)
+/// Describes the block device `identity` if a file system, a volume manager or a process has it open exclusively.
+fn held_device(identity: Identity) -> Option<String> {
+    let Identity::Device(number) = identity else {
+        return None;
     };
-    let ends_before = |lower, upper| {
-        let length = number(lower, "loop/sizelimit");
-        length > 0 && number(lower, "loop/offset") + length <= number(upper, "loop/offset")
-    };
-    attribute(first, "loop/backing_file") == attribute(second, "loop/backing_file")
-        && (ends_before(first, second) || ends_before(second, first))
+    let path = device_node(&device_directory(number))?;
+    let opened = rustix::fs::open(
+        &path,
+        OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC,
+        Mode::empty(),
+    );
+    (opened.err() == Some(Errno::BUSY)).then(|| format!("as {}, which is mounted or held", path.display()))
 }
 
-/// Linux takes no lock for a loop device, nor for a namespace of its NVMe target.
-fn kernel_user(layers: &[Layer], own_loops: &[PathBuf]) -> Option<String> {
-    let leads_here = |directory: &Path, name| {
-        attribute(directory, name)
-            .is_some_and(|path| layers.iter().any(|layer| layer.is_at(Path::new(&path))))
+/// Linux takes no lock for a loop device.
+fn other_loop(layers: &[Layer], own_loops: &[Loop]) -> std::io::Result<Option<String>> {
+    let overlaps = |other: &Loop| {
+        layers.iter().any(|layer| layer.identity == other.backing)
+            && !own_loops
+                .iter()
+                .any(|own| own.directory == other.directory || own.lies_beside(other))
     };
-    let is_other = |device: &PathBuf| {
-        own_loops
-            .iter()
-            .all(|own| own != device && !are_disjoint(own, device))
+    let found = Loop::all()?.into_iter().find(overlaps);
+    Ok(found.and_then(|other| Some(format!("as {}", device_node(&other.directory)?.display()))))
+}
+
+/// Nor does Linux take a lock for a namespace of its NVMe target.
+fn target_namespace(layers: &[Layer]) -> Option<String> {
+    let is_here = |namespace: &PathBuf| {
+        let leads_here = |path: String| layers.iter().any(|layer| layer.is_at(Path::new(&path)));
+        attribute(namespace, "enable").as_deref() == Some("1")
+            && attribute(namespace, "device_path").is_some_and(leads_here)
     };
-    let mut devices = entries("/sys/block")
-        .filter_map(|device| device.canonicalize().ok())
-        .filter(is_other);
-    if let Some(device) = devices.find(|device| leads_here(device, "loop/backing_file")) {
-        return Some(format!("as /dev/{}", device.file_name()?.display()));
-    }
-    let subsystems = entries("/sys/kernel/config/nvmet/subsystems");
-    let namespace = subsystems
+    let namespace = entries("/sys/kernel/config/nvmet/subsystems")
         .flat_map(|subsystem| entries(subsystem.join("namespaces")))
-        .find(|namespace| {
-            attribute(namespace, "enable").as_deref() == Some("1") && leads_here(namespace, "device_path")
-        })?;
+        .find(is_here)?;
     Some(format!("as {}", namespace.display()))
 }
 
@@ -149,11 +186,7 @@ fn process_user(layers: &[Layer]) -> Option<String> {
             .parse::<u32>()
             .ok()
             .filter(|id| *id != own)?;
-        let is_here = |descriptor: PathBuf| {
-            descriptor
-                .read_link()
-                .is_ok_and(|target| layers.iter().any(|layer| layer.is_at(&target)))
-        };
+        let is_here = |descriptor: PathBuf| layers.iter().any(|layer| layer.is_open_as(&descriptor));
         let name = attribute(&process, "comm")?;
         // udev reads a device for a moment after each writer has closed it.
         let is_user = !name.contains("udev") && entries(process.join("fd")).any(is_here);
