@@ -271,7 +271,13 @@ fn confirm() -> bool {
 impl Report {
     fn new(site: &Site, plan: &Plan, accepts_loss: bool) -> Self {
         let has = |verdict| plan.findings.iter().any(|finding| finding.verdict == verdict);
-        let obstacle = if has(Verdict::NeedsBlockSize) {
+        let overlooked = site.overlooked_drives();
+        let obstacle = if !overlooked.is_empty() && !accepts_loss {
+            Some(
+                "the names of drives have changed; put the skipped devices into their agents' configurations and restart the \
+                 agents, or give those devices up with --accept-loss",
+            )
+        } else if has(Verdict::NeedsBlockSize) {
             Some("state the block sizes with --block-size")
         } else if (has(Verdict::Doubtful) || has(Verdict::Lost)) && !accepts_loss {
             Some(
@@ -292,7 +298,7 @@ impl Report {
             nodes: site.node_names(),
             drives_found: plan.drive_ids.len(),
             missing_drives: plan.missing_drives.clone(),
-            skipped: site.skipped.clone(),
+            skipped: [site.skipped.clone(), overlooked].concat(),
             volumes: plan.findings.iter().map(VolumeReport::new).collect(),
             deleted_volumes: plan.deleted.iter().map(ToString::to_string).collect(),
             obstacle: obstacle.map(str::to_owned),

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
@@ -269,13 +270,13 @@ impl ControlPlane {
         self.recovery.may_read = working.is_none();
         let node = self.new_node(0);
         let (name, configs) = (node.name.clone(), self.all_drive_configs()?);
-        let drives = match working {
-            None => {
-                self.data
-                    .call(async move |state| state.describe_drives(&name, configs).await)
-                    .await?
-            }
-            Some(_) => Vec::new(),
+        let describe = async move |state: Rc<DataThreadState>| {
+            let drives = state.describe_drives(&name, &configs).await;
+            (drives, state.unlisted_devices(&configs).await)
+        };
+        let (drives, unlisted) = match working {
+            None => self.data.call(describe).await?,
+            Some(_) => Default::default(),
         };
         Ok(AgentReport {
             version: weft_common::version().to_owned(),
@@ -296,6 +297,7 @@ impl ControlPlane {
                 some => some,
             },
             drives,
+            unlisted,
         })
     }
 

@@ -80,6 +80,8 @@ pub(crate) struct Sighting {
     /// Whether the path is a link to a name under `/dev`, which need not exist.
     is_device_link: bool,
     pub(crate) contents: Option<Contents>,
+    /// Whether the look has not ended in time.
+    pub(crate) hangs: bool,
 }
 
 impl Sighting {
@@ -94,6 +96,7 @@ impl Sighting {
             resolved: path.canonicalize().ok(),
             is_device_link: path.read_link().is_ok_and(|target| is_below_dev(&target)),
             contents: None,
+            hangs: false,
         }
     }
 }
@@ -131,8 +134,11 @@ impl Reading {
 
     async fn result(mut self) -> Sighting {
         let ended = async { while self.sighting.changed().await.is_ok() {} };
-        let _ = tokio::time::timeout_at(self.started + READ_TIMEOUT, ended).await;
-        self.sighting.borrow().clone()
+        let hangs = tokio::time::timeout_at(self.started + READ_TIMEOUT, ended)
+            .await
+            .is_err();
+        let sighting = self.sighting.borrow().clone();
+        Sighting { hangs, ..sighting }
     }
 }
 
@@ -208,8 +214,7 @@ impl Finder {
         former: &Path,
         refused: &BTreeSet<PathBuf>,
     ) -> Vec<Found> {
-        let everywhere = is_below_dev(former) || self.look_at(former).await.is_device_link;
-        let mut found = self.search(everywhere).await;
+        let mut found = self.search(self.names_device(former).await).await;
         found.retain(|found| found.contents.uuid() == Some(uuid) && !refused.contains(&found.device));
         let mark_of = |found: &Found| match found.contents {
             Contents::Drive { write_mark, .. } => write_mark,
@@ -218,6 +223,11 @@ impl Finder {
         let newest = found.iter().map(mark_of).max();
         found.retain(|found| Some(mark_of(found)) == newest);
         found
+    }
+
+    /// Whether `path` is meant for a block device, which need not exist.
+    pub(crate) async fn names_device(&self, path: &Path) -> bool {
+        is_below_dev(path) || self.look_at(path).await.is_device_link
     }
 
     async fn look_at_block_devices(&self) -> Vec<Sighting> {

@@ -21,10 +21,10 @@ use weft_state::secrets::SecretSet;
 
 use super::catalog::catalog_in;
 use super::external::{self, Target};
-use super::finder::Found;
+use super::finder::{Contents, Found};
 use super::local::{LocalDrive, cluster_name, given_name};
 use crate::data::DataThreadState;
-use crate::recover::protocol::{DriveReport, LabelReport};
+use crate::recover::protocol::{DriveReport, LabelReport, UnlistedDevice};
 
 /// An external drive that is open for reading.
 pub(crate) struct SurveyedExternal {
@@ -37,13 +37,13 @@ pub(crate) struct SurveyedExternal {
 impl DataThreadState {
     /// Describes the local drives of the node called `node`. Those of `configs` that the agent has left out are opened for
     /// this: outdated metadata does not know the drives that were added after it.
-    pub(crate) async fn describe_drives(&self, node: &str, configs: Vec<DriveConfig>) -> Vec<DriveReport> {
+    pub(crate) async fn describe_drives(&self, node: &str, configs: &[DriveConfig]) -> Vec<DriveReport> {
         self.reopened.take();
         let mut reports = Vec::new();
         for config in configs {
             let drive = match self.drive(&config.path) {
                 Ok(drive) => Ok(drive),
-                Err(_) => LocalDrive::open(&config, given_name(&config))
+                Err(_) => LocalDrive::open(config, given_name(config))
                     .await
                     .inspect(|drive| self.reopened.borrow_mut().push(Rc::clone(drive))),
             };
@@ -63,36 +63,41 @@ impl DataThreadState {
                     .await?;
                 describe(&drive.device(), &found.label, drive.drive.zones()).await
             };
-            let mut label = label.await;
-            if label.is_err() && names::is_unstable(&config.path) {
-                let mut others = self.finder.search(true).await;
-                let is_open = |found: &Found| {
-                    self.drives
-                        .borrow()
-                        .iter()
-                        .any(|drive| drive.drive.identity() == found.identity)
-                };
-                others.retain(|found| found.contents.uuid().is_some() && !is_open(found));
-                let devices = Vec::from_iter(
-                    others
-                        .iter()
-                        .map(|found| names::stable(&found.device).display().to_string()),
-                );
-                if !devices.is_empty() {
-                    let hint = format!(
-                        "its name may have changed, and {} has a label; correct the configuration first",
-                        devices.join(", ")
-                    );
-                    label = label.map_err(|error| anyhow::anyhow!("{error:#}; {hint}"));
-                }
-            }
+            let label = label.await;
             reports.push(DriveReport {
                 location: config.path.display().to_string(),
-                name: cluster_name(node, &given_name(&config)),
+                name: cluster_name(node, &given_name(config)),
                 label: label.map_err(|error| format!("{error:#}")),
             });
         }
         reports
+    }
+
+    /// Returns the labelled block devices to which none of `configs` leads. Call it after [`Self::describe_drives`]. A server that
+    /// has only drive files is not searched.
+    pub(crate) async fn unlisted_devices(&self, configs: &[DriveConfig]) -> Vec<UnlistedDevice> {
+        let mut has_devices = configs.is_empty();
+        let mut listed = Vec::new();
+        for config in configs {
+            has_devices |= self.finder.names_device(&config.path).await;
+            listed.extend(self.finder.look_at(&config.path).await.identity);
+        }
+        listed.extend(self.drives.borrow().iter().map(|drive| drive.drive.identity()));
+        let unlisted = |found: Found| match found.contents {
+            Contents::Drive {
+                cluster,
+                uuid,
+                write_mark,
+            } if !listed.contains(&found.identity) => Some(UnlistedDevice {
+                path: names::stable(&found.device).display().to_string(),
+                cluster,
+                uuid,
+                write_mark,
+            }),
+            _ => None,
+        };
+        let found = self.finder.search(has_devices).await;
+        found.into_iter().filter_map(unlisted).collect()
     }
 
     /// Opens an external drive for reading, with the host NQN of the node called `node`.
@@ -220,6 +225,7 @@ async fn describe(
         key: label.key.0,
         uuid: label.drive_uuid,
         id: label.drive,
+        write_mark: label::write_mark::read(device).await.unwrap_or(0),
         class: label.class,
         zones,
         area_mib: label.chunks_start_mib..label.chunks_end_mib,

@@ -76,6 +76,17 @@ pub(crate) struct AgentReport {
     /// The latest cluster map that the agent knows.
     pub(crate) hint: Option<ClusterMap>,
     pub(crate) drives: Vec<DriveReport>,
+    #[serde(default)]
+    pub(crate) unlisted: Vec<UnlistedDevice>,
+}
+
+/// A device that has a label, and to which no path of its server's configuration leads.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct UnlistedDevice {
+    pub(crate) path: String,
+    pub(crate) cluster: ClusterId,
+    pub(crate) uuid: DriveUuid,
+    pub(crate) write_mark: u64,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -94,6 +105,8 @@ pub(crate) struct LabelReport {
     pub(crate) key: [u8; 32],
     pub(crate) uuid: DriveUuid,
     pub(crate) id: Option<DriveId>,
+    #[serde(default)]
+    pub(crate) write_mark: u64,
     pub(crate) class: DriveClass,
     #[serde(default)]
     pub(crate) zones: Option<weft_proto::media::Zones>,

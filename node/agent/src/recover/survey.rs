@@ -17,7 +17,7 @@ use weft_state::secrets::{Holder, SecretSet};
 use weft_volume::format::header::HeaderKey;
 
 use super::Error;
-use super::protocol::{AgentReport, LabelReport, SCAN_MIB_MAX, Step};
+use super::protocol::{AgentReport, LabelReport, SCAN_MIB_MAX, Step, UnlistedDevice};
 use super::remote::{Agent, RemoteDrive};
 use super::secrets::GivenSecrets;
 use crate::data::env::TokioEnv;
@@ -180,6 +180,12 @@ impl Site {
                     drive.location, report.node.name
                 ))
             }));
+            lines.extend(report.unlisted.iter().map(|device| {
+                format!(
+                    "{} of {} has a label, and is not in the configuration",
+                    device.path, report.node.name
+                )
+            }));
         }
         Error::Refused(lines.join("\n"))
     }
@@ -259,6 +265,43 @@ impl Site {
             }
         }
         Ok(())
+    }
+
+    /// Describes each drive of the cluster that a server has, and that would not take part because its name has changed. Call it
+    /// after [`Self::open_drives`].
+    #[doc(hidden)]
+    pub fn overlooked_drives(&self) -> Vec<String> {
+        let cluster = self.cluster().ok();
+        let catalog = self.catalog();
+        let describe = |device: &UnlistedDevice, node: &str| {
+            let path = &device.path;
+            if let Some(copy) = self.drives.iter().find(|drive| drive.label.uuid == device.uuid) {
+                return (copy.label.write_mark < device.write_mark).then(|| {
+                    format!(
+                        "device {path} of {node}: {} is an older copy of it",
+                        copy.location
+                    )
+                });
+            }
+            // A removed drive keeps its label until it is erased.
+            let is_removed = catalog
+                .as_ref()
+                .is_some_and(|catalog| catalog.drives.iter().all(|drive| drive.uuid != device.uuid));
+            (!is_removed).then(|| {
+                format!(
+                    "device {path} of {node}: it is a drive of the cluster, and is not in the configuration"
+                )
+            })
+        };
+        let mut overlooked = Vec::new();
+        for (_, report) in &self.agents {
+            let own = report
+                .unlisted
+                .iter()
+                .filter(|device| Some(device.cluster) == cluster);
+            overlooked.extend(own.filter_map(|device| describe(device, &report.node.name)));
+        }
+        overlooked
     }
 
     /// Returns the drives that take part.
