@@ -84,6 +84,11 @@ impl DataThreadState {
         }
     }
 
+    /// Returns the data plane, unless the agent is in no cluster or is starting.
+    pub(crate) fn running(&self) -> Option<Rc<DataPlane>> {
+        self.data_plane.borrow().clone()
+    }
+
     /// The open drive on the device that `seen` has led to, whatever the path of the drive's entry is.
     pub(super) fn drive_on(&self, seen: &Sighting) -> Option<Rc<LocalDrive>> {
         let is_on =
@@ -314,6 +319,11 @@ impl DataPlane {
 
     pub(crate) fn drives(&self) -> &DriveSet {
         &self.drives
+    }
+
+    /// Returns the device of the read cache, or the reason why it is not used. `None` if no cache is configured.
+    pub(crate) fn read_cache(&self) -> Option<Result<PathBuf, String>> {
+        self.sampler.cache_drive().map(cache_drive::CacheDrive::device)
     }
 
     /// Takes a sample. Call it once per report interval.

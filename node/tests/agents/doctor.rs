@@ -120,7 +120,7 @@ fn a_cluster_is_examined_through_one_agent_and_only_by_an_administrator() {
 }
 
 #[test]
-fn a_drive_of_another_cluster_an_open_image_and_a_used_cache_device_are_findings() {
+fn a_drive_of_another_cluster_an_open_image_and_a_small_cache_are_findings() {
     let folder = folder();
     let mut agents = cluster(folder.path(), 1, 128);
     agents.kill(0).unwrap();
@@ -129,8 +129,8 @@ fn a_drive_of_another_cluster_an_open_image_and_a_used_cache_device_are_findings
         ["guest.img", "cache.img", "new.toml", "new"].map(|name| folder.path().join(name));
     let guest = fs::File::create(&image).unwrap();
     guest.set_len(128 << 20).unwrap();
-    guest.write_all_at(b"a guest's disk", 64 << 20).unwrap();
-    fs::write(&cache, vec![7; 64 << 20]).unwrap();
+    guest.write_all_at(b"a guest's disk", 0).unwrap();
+    fs::write(&cache, vec![0; 10 << 20]).unwrap();
     let config = format!(
         "name = 'new'\ndata_dir = {data_dir:?}\n[[drive]]\npath = {labelled:?}\n[[drive]]\npath = {image:?}\n\
          [engine]\nread_cache = {cache:?}"
@@ -141,7 +141,7 @@ fn a_drive_of_another_cluster_an_open_image_and_a_used_cache_device_are_findings
     for (text, verdict) in [
         ("has not served under this name", "warning"),
         ("guest.img: it is in use", "error"),
-        ("cannot be the read cache: it holds other data", "warning"),
+        ("needs at least 64 MiB", "warning"),
     ] {
         let verdicts = Vec::from_iter(
             matching(&findings, "drive", text)

@@ -8,6 +8,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use serde::{Deserialize, Serialize};
+use weft_block::drive::names::Identity;
 use weft_block::drive::{Drive, DriveError, DriveOptions, Health, SharedDrive, names};
 use weft_block::{Device, Durability};
 use weft_buffer::{AlignedBuf, Bytes};
@@ -18,12 +20,12 @@ use weft_state::report::LeftOutDevice;
 use weft_volume::read_cache::ReadCache;
 use weft_volume::seams::Env;
 
-use crate::drives::finder::{Contents, Finder};
+use crate::drives::finder::{Contents, Finder, Found};
 use crate::drives::in_use::expect_no_local_user;
 
 const SIGNATURE: &[u8] = b"Weft read cache\n";
 
-/// The file in the data directory that has the configured path at which a cache was last used.
+/// The file in the data directory that has the [`Record`].
 const RECORD_FILE: &str = "read-cache.json";
 
 /// Enough for a part for each of many threads.
@@ -31,6 +33,30 @@ const BYTES_MIN: u64 = 64 * MIB;
 
 /// The agent's start does not wait longer for the drive.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The cache that this agent has last used.
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+struct Record {
+    /// The path in the configuration.
+    path: PathBuf,
+    /// The device's stable name, if udev has made one.
+    link: Option<PathBuf>,
+}
+
+impl Record {
+    /// Returns the record if it is about `path`.
+    fn read(path: &Path, data_dir: &Path) -> Option<Self> {
+        let last = state_file::read::<Self>(&data_dir.join(RECORD_FILE));
+        last.ok().flatten().filter(|last| last.path == path)
+    }
+
+    /// Whether `found` may be the recorded cache. The signature names no agent.
+    fn admits(&self, found: &Found) -> bool {
+        self.link
+            .as_ref()
+            .is_none_or(|link| Identity::at(link) == Some(found.identity))
+    }
+}
 
 /// The drive that the configuration names, or why it is not used.
 pub(super) struct CacheDrive {
@@ -59,15 +85,18 @@ impl CacheDrive {
         self.drive.as_ref().ok().map(Drive::share)
     }
 
+    /// Returns the device that is in use, or the reason why there is none.
+    pub(super) fn device(&self) -> Result<PathBuf, String> {
+        let drive = self.drive.as_ref()?;
+        match &*drive.health().borrow() {
+            Health::Gone(reason) => Err(reason.to_string()),
+            _ => Ok(drive.path().to_owned()),
+        }
+    }
+
     /// Returns the finding for `weft health`, if the drive is not used.
     pub(super) fn left_out(&self) -> Option<LeftOutDevice> {
-        let cause = match &self.drive {
-            Ok(drive) => match &*drive.health().borrow() {
-                Health::Gone(reason) => reason.to_string(),
-                _ => return None,
-            },
-            Err(cause) => cause.clone(),
-        };
+        let cause = self.device().err()?;
         Some(LeftOutDevice {
             path: self.path.clone(),
             drive: None,
@@ -92,22 +121,26 @@ pub(super) fn cache_of(drive: SharedDrive, thread: &Thread, env: Rc<dyn Env>) ->
 ///
 /// # Errors
 /// `path` leads to a device that must not become the cache.
-pub(crate) async fn locate(path: &Path, data_dir: &Path, finder: &Finder) -> anyhow::Result<PathBuf> {
+async fn locate(path: &Path, data_dir: &Path, finder: &Finder) -> anyhow::Result<PathBuf> {
     let here = finder.look_at(path).await.contents;
     if here == Some(Contents::ReadCache) {
         return Ok(path.to_owned());
     }
-    let was_used = was_used(path, data_dir);
+    let record = Record::read(path, data_dir);
     let mut signed = finder.search(names::is_unstable(path)).await;
     signed.retain(|found| found.contents == Contents::ReadCache);
-    match (here, &signed[..]) {
-        (_, [only]) if was_used => Ok(only.device.clone()),
+    let is_former = |found: &&Found| record.as_ref().is_some_and(|record| record.admits(found));
+    let former = Vec::from_iter(signed.iter().filter(is_former));
+    match (here, &former[..]) {
+        (_, [only]) => Ok(only.device.clone()),
         (Some(Contents::Drive { .. } | Contents::DamagedLabel), _) => {
             bail!(
                 "it is a data drive of Weft and must stay as it is; the names of two devices may have been swapped"
             )
         }
-        (Some(Contents::Unlabelled), _) if names::is_unstable(path) && (was_used || !signed.is_empty()) => {
+        (Some(Contents::Unlabelled), _)
+            if names::is_unstable(path) && (record.is_some() || !signed.is_empty()) =>
+        {
             bail!(
                 "this name may have passed to another device, since it does not lead to the former cache; name the cache by its \
              link under /dev/disk/by-id"
@@ -117,10 +150,16 @@ pub(crate) async fn locate(path: &Path, data_dir: &Path, finder: &Finder) -> any
     }
 }
 
-/// Whether this agent has had its cache at `path` before.
-fn was_used(path: &Path, data_dir: &Path) -> bool {
-    let last = state_file::read::<PathBuf>(&data_dir.join(RECORD_FILE));
-    last.ok().flatten().is_some_and(|last| last == path)
+/// Makes the checks of an agent's start, without a lock or a write. Returns the device that the read cache `path` stands for.
+///
+/// # Errors
+/// An agent would run without its cache.
+pub(crate) async fn examine(path: &Path, data_dir: &Path, finder: &Finder) -> anyhow::Result<PathBuf> {
+    let device = locate(path, data_dir, finder).await?;
+    let drive = Drive::open_read_only(&device).await?;
+    expect_available(&drive).await?;
+    expect_free(&drive.device()).await?;
+    Ok(device)
 }
 
 async fn find_and_claim(path: &Path, data_dir: &Path, finder: &Finder) -> anyhow::Result<Drive> {
@@ -129,11 +168,15 @@ async fn find_and_claim(path: &Path, data_dir: &Path, finder: &Finder) -> anyhow
         tracing::warn!(path = %path.display(), device = %device.display(), "the read cache has changed its name");
     }
     let drive = claim(&device).await?;
-    if !was_used(path, data_dir) {
-        let record = data_dir.join(RECORD_FILE);
-        let text = serde_json::to_vec(path)?;
+    let record = Record {
+        path: path.to_owned(),
+        link: Some(names::stable(&device)).filter(|link| link.starts_with("/dev/disk")),
+    };
+    if Record::read(path, data_dir).as_ref() != Some(&record) {
+        let file = data_dir.join(RECORD_FILE);
+        let text = serde_json::to_vec(&record)?;
         // The cache works without the record.
-        tokio::task::spawn_blocking(move || state_file::write(&record, &text));
+        tokio::task::spawn_blocking(move || state_file::write(&file, &text));
     }
     Ok(drive)
 }
@@ -155,19 +198,22 @@ async fn claim(path: &Path) -> anyhow::Result<Drive> {
         ..DriveOptions::default()
     };
     let drive = Drive::open(path, options).await?;
-    if drive.zones().is_some() {
-        return Err(DriveError::Zoned {
-            path: path.to_owned(),
-        }
-        .into());
-    }
-    expect_no_local_user(&drive, !is_signed(&drive.device()).await?).await?;
+    expect_available(&drive).await?;
     sign(&drive.device()).await?;
     Ok(drive)
 }
 
-/// Writes the signature to an empty drive, and refuses any drive that has anything else at either end.
-async fn sign(device: &Device) -> anyhow::Result<()> {
+/// Refuses a zoned drive, and a drive that has another user.
+async fn expect_available(drive: &Drive) -> anyhow::Result<()> {
+    if drive.zones().is_some() {
+        let path = drive.path().to_owned();
+        return Err(DriveError::Zoned { path }.into());
+    }
+    expect_no_local_user(drive, !is_signed(&drive.device()).await?).await
+}
+
+/// Refuses a drive that is too small, or has anything but the signature at either end.
+async fn expect_free(device: &Device) -> anyhow::Result<()> {
     let bytes = device.info().bytes();
     ensure!(
         bytes >= BYTES_MIN,
@@ -181,7 +227,13 @@ async fn sign(device: &Device) -> anyhow::Result<()> {
         "it holds other data; if the name leads to the right device and that data may be lost, write zeroes to its first and \
          last MiB"
     );
-    if !first.starts_with(SIGNATURE) {
+    Ok(())
+}
+
+/// Writes the signature to an empty drive.
+async fn sign(device: &Device) -> anyhow::Result<()> {
+    expect_free(device).await?;
+    if !is_signed(device).await? {
         let mut block = AlignedBuf::zeroed(device.info().block_bytes as usize);
         block[..SIGNATURE.len()].copy_from_slice(SIGNATURE);
         device

@@ -139,6 +139,10 @@ impl Sampler {
         }
     }
 
+    pub(super) fn cache_drive(&self) -> Option<&CacheDrive> {
+        self.cache_drive.as_ref()
+    }
+
     pub(super) async fn sample(&self) -> Sample {
         let others = self.threads.all.ask_others(Shard::sample).await;
         let (mut report, mut host_io) = self.threads.first.sample();

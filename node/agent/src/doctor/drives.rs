@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use futures_util::future::{OptionFuture, join_all};
 use weft_block::drive::{Drive, DriveOptions, names};
 use weft_block::{BlockError, Durability, label};
@@ -14,6 +14,7 @@ use weft_client::{Finding, Verdict};
 use weft_common::config::Config;
 use weft_proto::id::DriveUuid;
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
+use weft_state::map::DriveState;
 
 use super::{CHECK_TIMEOUT, Timings, in_time};
 use crate::data::{DataThreadState, cache_drive};
@@ -35,6 +36,10 @@ enum Place {
     At(PathBuf),
     /// The entry's path leads to another device than its drive, or to none.
     Missing,
+    /// The device at the entry's path does not reply, and no other device has the drive's label.
+    Hanging,
+    /// The entry's drive has been removed from the cluster.
+    Removed,
     /// The entry's own drive is gone for good, and its path leads to the drive of another entry.
     Redundant,
 }
@@ -85,11 +90,22 @@ impl Server<'_> {
                 Place::At(path.to_owned())
             };
         };
+        let map = self
+            .agent
+            .and_then(DataThreadState::running)
+            .map(|data_plane| data_plane.map());
+        let latest = map
+            .as_ref()
+            .and_then(|map| map.drives.values().rfind(|drive| drive.uuid == uuid));
+        if latest.is_some_and(|drive| drive.state == DriveState::Removed) {
+            return Place::Removed;
+        }
         match &self.finder.newest_copies(uuid, path, &BTreeSet::new()).await[..] {
             copies if copies.iter().any(|copy| Some(copy.identity) == here.identity) => {
                 Place::At(path.to_owned())
             }
             [only] => Place::At(only.device.clone()),
+            _ if here.hangs => Place::Hanging,
             _ => Place::Missing,
         }
     }
@@ -108,6 +124,16 @@ impl Server<'_> {
                 return warning(
                     format!("the drive that was at {shown} is not on this server"),
                     action,
+                );
+            }
+            Place::Hanging => {
+                let finding = Finding::ok("drive", format!("{shown} does not reply"));
+                return vec![finding.judged(Verdict::Error, "look for the drive's errors in `dmesg`")];
+            }
+            Place::Removed => {
+                return warning(
+                    format!("the drive that was at {shown} has been removed from the cluster"),
+                    "remove this path from the configuration, or add a drive there with `weft drive add`",
                 );
             }
             Place::Redundant => {
@@ -142,12 +168,10 @@ impl Server<'_> {
 
     async fn check_cache(&self, path: &Path) -> Vec<Finding> {
         let usable = async {
-            let device = cache_drive::locate(path, &self.config.data_dir, &self.finder).await?;
-            let opened = Drive::open_read_only(&device).await?.device();
-            let is_free =
-                cache_drive::is_signed(&opened).await? || label::expect_empty(&opened).await.is_ok();
-            ensure!(is_free, "it holds other data");
-            Ok(device)
+            match self.agent.and_then(|agent| agent.running()?.read_cache()) {
+                Some(actual) => actual.map_err(anyhow::Error::msg),
+                None => cache_drive::examine(path, &self.config.data_dir, &self.finder).await,
+            }
         };
         let usable = tokio::time::timeout(CHECK_TIMEOUT, usable)
             .await
@@ -160,7 +184,8 @@ impl Server<'_> {
             )
             .judged(
                 Verdict::Warning,
-                "set engine.read_cache to the stable name of an empty drive, and restart the agent",
+                "set engine.read_cache to the stable name of an empty and unused drive, and restart the agent; if this server's agent \
+                 has the drive, use `weft doctor` without --config",
             ),
         }]
     }
@@ -186,7 +211,7 @@ fn check_name(key: &str, path: &Path, device: &Path) -> Finding {
         .judged(Verdict::Warning, action);
     }
     if names::is_unstable(path) {
-        return finding("can lead to another device after each boot".to_owned())
+        return finding("can lead to another device, or to none, after each boot".to_owned())
             .judged(Verdict::Warning, action);
     }
     finding("is a stable name".to_owned())
@@ -266,8 +291,7 @@ async fn check_open(drive: &Drive, known: Option<DriveUuid>, is_locked: bool) ->
         }
     }
     let is_blank = !has_label && drive.zones().is_none() && label::expect_empty(&device).await.is_ok();
-    let unused =
-        OptionFuture::from((is_locked && !has_label).then(|| expect_no_local_user(drive, true))).await;
+    let unused = OptionFuture::from((!has_label).then(|| expect_no_local_user(drive, true))).await;
     if let Some(Err(error)) = &unused {
         let finding = Finding::ok("drive", format!("{path}: {error:#}"));
         findings.push(finding.judged(
@@ -275,7 +299,7 @@ async fn check_open(drive: &Drive, known: Option<DriveUuid>, is_locked: bool) ->
             "end that use or choose another drive; not even --force takes this one",
         ));
     }
-    let writes = is_blank && matches!(unused, Some(Ok(())));
+    let writes = is_locked && is_blank && matches!(unused, Some(Ok(())));
     findings.push(match time_syncs(drive, writes).await {
         Ok(timings) => judge_syncs(drive, &timings, writes),
         Err(error) => Finding::ok("drive_sync", format!("{path} fails: {error}")).judged(
