@@ -168,14 +168,22 @@ pub(super) async fn expect_original(
         drive.name,
         describe_home(&records.map(), drive)
     );
-    let is_outdated = records.map().supports(Feature::WriteMarks)
-        && records.write_marks(drive.id).is_outdated(&local.device()).await?;
     ensure!(
-        !is_outdated,
+        !is_outdated(records, local, drive).await?,
         "it is an older copy of drive {}; if the original is lost, `weft drive add --path` uses the copy and repairs it",
         drive.name
     );
     Ok(())
+}
+
+/// Whether `local` lacks the last write mark of `drive`.
+pub(super) async fn is_outdated(
+    records: &DriveRecords,
+    local: &LocalDrive,
+    drive: &Drive,
+) -> anyhow::Result<bool> {
+    Ok(records.map().supports(Feature::WriteMarks)
+        && records.write_marks(drive.id).is_outdated(&local.device()).await?)
 }
 
 /// Removes the file of a drive's reservations, if there is one.

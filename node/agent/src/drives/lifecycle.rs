@@ -24,7 +24,7 @@ use weft_target::reservation::ReservedNamespace;
 use weft_target::reservation::file::ReservationFileError;
 use weft_volume::seams::Lease as _;
 
-use super::claims::{ServedElsewhere, claim, describe_home, discard_table, expect_original};
+use super::claims::{ServedElsewhere, claim, describe_home, discard_table, expect_original, is_outdated};
 use super::daily_writes::DailyWrites;
 use super::growth::{Growable, grow};
 use super::left_out::LeftOut;
@@ -348,6 +348,14 @@ impl LocalDrives {
             expect_original(&self.records, &local, &known)
                 .await
                 .inspect_err(|_| local.retry.set(Retry::Elsewhere))?;
+        } else if local.may_be_superseded.get() && known.home == DriveHome::Node(self.records.node) {
+            let retry = local.retry.replace(Retry::Later);
+            ensure!(
+                !is_outdated(&self.records, &local, &known).await?,
+                "it is an older copy of drive {}; the agent uses it in half a minute, unless the original appears",
+                known.name
+            );
+            local.retry.set(retry);
         }
         local.expect_no_foreign_data().map_err(|error| {
             anyhow!(

@@ -50,6 +50,8 @@ pub(crate) struct LocalDrive {
     pub(super) is_reserved: Cell<bool>,
     /// Whether a search chose the device, and not the operator.
     pub(super) was_searched: Cell<bool>,
+    /// Whether a newer device with the same label may still appear, because the server has just started.
+    pub(super) may_be_superseded: Cell<bool>,
     /// What may help if the drive does not go into service. It outlives the drive.
     pub(super) retry: Rc<Cell<Retry>>,
 }
@@ -120,6 +122,7 @@ impl LocalDrive {
             is_chosen: Cell::new(false),
             is_reserved: Cell::new(false),
             was_searched: Cell::new(false),
+            may_be_superseded: Cell::new(false),
             retry: Rc::new(Cell::new(Retry::Never)),
         }))
     }

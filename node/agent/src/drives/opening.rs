@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use futures_util::future::join_all;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 use weft_block::drive::{Drive, DriveError, names};
 use weft_block::label;
 use weft_client::view;
@@ -36,6 +37,10 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The pause after a drive has opened and could not go into service yet. Each attempt costs entries in the Raft log.
 const SERVICE_RETRY_PAUSE: Duration = Duration::from_secs(10);
+
+/// For so long after the agent's start, an outdated drive at a name of the kernel's is taken for a copy whose original the kernel
+/// has not found yet. Afterwards the drive counts as restored. Guessed.
+const ORIGINAL_WAIT: Duration = Duration::from_secs(30);
 
 impl ControlPlane {
     /// Returns the configured drives, and those that were added with `weft drive add`.
@@ -73,6 +78,7 @@ impl ControlPlane {
                     node: identity.node,
                     refused: BTreeSet::new(),
                     logged: None,
+                    started: Instant::now(),
                     startup: Some(tried),
                 };
                 tokio::task::spawn_local(opener.run());
@@ -121,6 +127,7 @@ struct Opener {
     refused: BTreeSet<PathBuf>,
     /// The last failure that was logged.
     logged: Option<String>,
+    started: Instant,
     /// Dropped when the agent's start need not wait for this entry any more.
     startup: Option<oneshot::Sender<()>>,
 }
@@ -149,7 +156,7 @@ impl Opener {
     }
 
     fn data_plane(&self) -> Option<Rc<DataPlane>> {
-        self.state.data_plane.borrow().clone()
+        self.state.running()
     }
 
     /// Returns the drives that `map` has on this node, and that are not open.
@@ -313,6 +320,9 @@ impl Opener {
             Err(_) if self.state.drive(&self.entry.path).is_ok() => return None,
             Err(error) => return self.after_failure(&device, &error, found.is_some()),
         };
+        drive
+            .may_be_superseded
+            .set(names::is_unstable(&self.entry.path) && self.started.elapsed() < ORIGINAL_WAIT);
         if let Some(uuid) = found {
             tracing::warn!(
                 drive = %self.entry.path.display(),
