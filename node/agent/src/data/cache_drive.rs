@@ -52,10 +52,15 @@ impl Record {
 
     /// Whether `found` may be the recorded cache. The signature names no agent.
     fn admits(&self, found: &Found) -> bool {
-        self.link
-            .as_ref()
-            .is_none_or(|link| Identity::at(link) == Some(found.identity))
+        match &self.link {
+            Some(link) => Identity::at(link) == Some(found.identity),
+            None => link_of(&found.device).is_none(),
+        }
     }
+}
+
+fn link_of(device: &Path) -> Option<PathBuf> {
+    Some(names::stable(device)).filter(|link| link.starts_with("/dev/disk"))
 }
 
 /// The drive that the configuration names, or why it is not used.
@@ -170,7 +175,7 @@ async fn find_and_claim(path: &Path, data_dir: &Path, finder: &Finder) -> anyhow
     let drive = claim(&device).await?;
     let record = Record {
         path: path.to_owned(),
-        link: Some(names::stable(&device)).filter(|link| link.starts_with("/dev/disk")),
+        link: link_of(&device),
     };
     if Record::read(path, data_dir).as_ref() != Some(&record) {
         let file = data_dir.join(RECORD_FILE);
