@@ -1,14 +1,14 @@
 //! Drives whose names have changed, and drives that have another user.
 
 use std::fs;
-use std::os::unix::fs::{FileExt as _, symlink};
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use weft_node::config::DriveConfig;
 use weft_node::local_cluster::Agents;
 
-use crate::common::{cluster, expect_refusal, folder, rewrite_config, run, serves};
+use crate::common::{agents, cluster, expect_refusal, folder, rewrite_config, run, serves};
 
 fn create(path: &Path) {
     fs::File::create(path).unwrap().set_len(128 << 20).unwrap();
@@ -200,6 +200,16 @@ fn a_block_device_is_found_by_its_label_and_an_older_copy_is_left_alone() {
 #[test]
 #[ignore = "needs root and loop devices"]
 fn an_older_copy_that_takes_a_kernel_name_does_not_replace_the_original() {
+    copy_takes_kernel_name(false);
+}
+
+#[test]
+#[ignore = ".ci/full slow: needs root and loop devices, and must keep within the agent's wait of 30 s"]
+fn an_older_copy_does_not_replace_an_original_that_appears_late() {
+    copy_takes_kernel_name(true);
+}
+
+fn copy_takes_kernel_name(is_original_late: bool) {
     let folder = folder();
     let mut agents = cluster(folder.path(), 1, 128);
     let original = agents.list[0].config.drives[0].path.clone();
@@ -217,10 +227,13 @@ fn an_older_copy_that_takes_a_kernel_name_does_not_replace_the_original() {
     let before = fs::read(&copy).unwrap();
     let mut moved = None;
     restart(&mut agents, |_| {
-        moved = Some(Loop::of(&original));
+        moved = (!is_original_late).then(|| Loop::of(&original));
         name.attach_instead(&copy);
     });
-    let moved = moved.unwrap();
+    let moved = moved.unwrap_or_else(|| {
+        wait_for_health(&agents, "unless the original appears");
+        Loop::of(&original)
+    });
     wait_for_device(&agents, "n1-drive1", &moved.0);
     assert!(fs::read(&copy).unwrap() == before);
 
@@ -272,28 +285,80 @@ fn a_new_cache_leaves_the_cache_of_another_agent_alone() {
     assert!(fs::read(&blank).unwrap().iter().all(|byte| *byte == 0));
 }
 
-#[test]
-#[ignore = "needs root and loop devices"]
-fn recovery_names_a_drive_to_which_no_entry_leads() {
-    let folder = folder();
-    let mut agents = cluster(folder.path(), 1, 128);
-    let blank = folder.path().join("blank.img");
-    create(&blank);
-    agents.kill(0).unwrap();
-    let config = &agents.list[0].config;
-    let [original, name] = [&config.drives[0].path, &blank].map(|path| Loop::of(path));
-    let new_data_dir = folder.path().join("reinstalled");
-    rewrite_config(&agents, folder.path(), 0, |config| {
-        config.data_dir = new_data_dir.clone();
-        config.drives = vec![DriveConfig::new(name.0.clone())];
+/// Restarts the agent without its data directory, and with a drive at each of `paths`. Returns what a dry run of `weft recover`
+/// prints when it refuses.
+fn refusal_of_recovery(agents: &mut Agents, folder: &Path, paths: &[&Path]) -> String {
+    rewrite_config(agents, folder, 0, |config| {
+        config.data_dir = folder.join("reinstalled");
+        config.drives = Vec::from_iter(paths.iter().map(|path| DriveConfig::new(path.to_path_buf())));
     });
     agents.start(0).unwrap();
-    let stable = weft_block::drive::names::stable(&original.0);
-    let is_named = |agents: &Agents| {
-        let output = agents.weft(&["recover", "--dry-run"]).unwrap();
-        let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        said.contains("its name may have changed") && said.contains(stable.to_str().unwrap())
-    };
-    agents.wait_until("recover names the drive", is_named).unwrap();
+    let recover = |agents: &Agents| agents.weft(&["recover", "--dry-run"]).unwrap();
+    let refuses = |agents: &Agents| recover(agents).status.code() == Some(4);
+    agents.wait_until("the recovery is refused", refuses).unwrap();
+    let output = recover(agents);
     agents.kill(0).unwrap();
+    String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+}
+
+#[test]
+#[ignore = "needs root and loop devices"]
+fn recovery_neither_overlooks_a_renamed_drive_nor_takes_an_older_copy() {
+    let folder = folder();
+    let mut agents = agents(folder.path(), 0, 128);
+    agents.set_drives(2);
+    agents.add().unwrap();
+    agents.form(1).unwrap();
+    let [first, second] = [0, 1].map(|index| agents.list[0].config.drives[index].path.clone());
+    let [blank, copy] = ["blank.img", "copy.img"].map(|name| folder.path().join(name));
+    create(&blank);
+    restart(&mut agents, |_| _ = fs::copy(&second, &copy).unwrap());
+    wait_for_device(&agents, "n1-drive2", &second);
+    agents.kill(0).unwrap();
+    let devices = [&first, &second, &blank, &copy].map(|path| Loop::of(path));
+    let [first, second, blank, copy] = devices.each_ref().map(|device| device.0.as_path());
+    let renamed = weft_block::drive::names::stable(second).display().to_string();
+    for (paths, reason) in [
+        (&[blank][..], " of n1 has a label".to_owned()),
+        (&[first, blank], " of n1: it is a drive of the cluster".to_owned()),
+        (
+            &[first, copy],
+            format!(" of n1: {} of n1 is an older copy", copy.display()),
+        ),
+    ] {
+        let said = refusal_of_recovery(&mut agents, folder.path(), paths);
+        assert!(said.contains(&(renamed.clone() + &reason)), "{said}");
+    }
+}
+
+#[test]
+#[ignore = "needs root and loop devices"]
+fn a_file_in_use_is_not_overwritten_through_a_loop_device_under_another_name() {
+    let folder = folder();
+    let agents = cluster(folder.path(), 1, 128);
+    let [image, link] = ["guest.img", "link.img"].map(|name| folder.path().join(name));
+    create(&image);
+    fs::hard_link(&image, &link).unwrap();
+    let device = Loop::of(&link);
+    let check = |device: &Loop| format!("drive check --write --force --path {}", device.0.display());
+
+    let guest = fs::File::open(&image).unwrap();
+    expect_refusal(&agents, &check(&device), 4, "in use by process");
+    drop(guest);
+
+    let other = Loop::of(&image);
+    let as_other = format!("in use as {}", other.0.display());
+    expect_refusal(&agents, &check(&device), 4, &as_other);
+    [&image, &link].into_iter().try_for_each(fs::remove_file).unwrap();
+    expect_refusal(&agents, &check(&device), 4, &as_other);
+    drop(other);
+
+    // A mounted file system has its device open in this way.
+    let upper = Loop::of(&device.0);
+    let mut exclusive = fs::File::options();
+    exclusive
+        .read(true)
+        .custom_flags(rustix::fs::OFlags::EXCL.bits() as i32);
+    let _mounted = exclusive.open(&device.0).unwrap();
+    expect_refusal(&agents, &check(&upper), 4, "mounted or held");
 }
