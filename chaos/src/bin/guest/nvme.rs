@@ -3,7 +3,9 @@
 use std::fs::File;
 use std::path::Path;
 
-const BYTES: u64 = 512 << 20;
+/// With 8 bytes of protection information for each sector, the data ends at 512 MiB. QEMU takes only holes for unwritten sectors,
+/// so the data must not share a block of the file with the protection information.
+const BYTES: u64 = 520 << 20;
 
 /// A controller with one namespace. QEMU knows its image by the drive's serial number.
 #[derive(Clone, Copy)]
