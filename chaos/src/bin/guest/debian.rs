@@ -30,7 +30,7 @@ const DRIVES: [Nvme; 9] = [
 const FUNCTIONS: [&str; 7] = [
     "export HOME=/root SYSTEMD_PAGER=cat SYSTEMD_COLORS=0 DEBIAN_FRONTEND=noninteractive; cd /root; udevadm settle",
     "node() { readlink -f /dev/disk/by-id/nvme-QEMU_NVMe_Ctrl_$1; }",
-    "all_online() { [ $(weft drive list | grep -c ' online ') = 7 ]; }",
+    "all_online() { [ $(weft drive list | grep -c ' online[ ,]') = 7 ]; }",
     "is_whole() { all_online && weft volume show data | grep 'health *healthy'; }",
     "job() { fio --name=v --filename=/mnt/data/$1 --direct=1 --ioengine=io_uring --iodepth=32 --rw=randwrite --bsrange=4k-256k --size=12m \
      --verify=crc32c --verify_fatal=1 --verify_state_save=0 $2 > /tmp/fio.$1 2>&1 || { cat /tmp/fio.$1; false; }; }",
