@@ -170,12 +170,13 @@ pub(crate) async fn run<X: Transport>(
     ticket: Ticket,
 ) {
     let mut shutdown = registry.shutdown_receiver();
+    let wire = transport.wire();
     let mut connection = Connection {
         transport,
         authorizer,
         source: Source::new(),
         registry,
-        qpair: Commands::new(X::wire(), ticket.deadline()),
+        qpair: Commands::new(wire, ticket.deadline()),
         ticket: Some(ticket),
         authentication: Authentication::new(peer),
         queue: None,

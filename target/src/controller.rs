@@ -104,6 +104,8 @@ pub(crate) struct Controller {
     proofs: RefCell<BTreeMap<u16, Proof>>,
     closed: Cell<Option<&'static str>>,
     is_draining: Cell<bool>,
+    /// The limit on in-capsule data that Identify states in place of the transport's limit.
+    pub(crate) capsule_bytes_preferred: Cell<Option<u32>>,
     _open: metrics::Open,
 }
 
@@ -135,6 +137,7 @@ impl Controller {
             proofs: RefCell::default(),
             closed: Cell::new(None),
             is_draining: Cell::new(false),
+            capsule_bytes_preferred: Cell::new(None),
             _open: metrics::Open::controller(),
         })
     }

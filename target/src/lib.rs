@@ -45,6 +45,8 @@ mod registry;
 mod request;
 pub mod reservation;
 mod running_set;
+#[doc(hidden)]
+pub mod same_kernel;
 mod serve;
 pub mod silence;
 pub mod status;

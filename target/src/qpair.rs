@@ -66,7 +66,7 @@ impl<T> QueuePair<T> {
     /// For a connection that has to be connected by `deadline`.
     #[must_use]
     pub fn with_deadline(deadline: Instant) -> Self {
-        Self(Commands::new(TcpWire::new(), deadline))
+        Self(Commands::new(TcpWire::new(false), deadline))
     }
 
     /// Takes a PDU; answers the request that it completes, which is to be executed. `admit` is called once for a

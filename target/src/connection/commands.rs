@@ -18,6 +18,7 @@ use crate::controller::{AdminAnswer, IoRequest};
 use crate::io::{self as nvm, Finished};
 use crate::metrics::{self, Op};
 use crate::proof::Proof;
+use crate::qpair::commands::Wire as _;
 use crate::request::Completion;
 use crate::silence::Heard;
 
@@ -207,6 +208,11 @@ impl<X: Transport> Connection<X> {
                     secret: self.authentication.proved(),
                 };
                 controller.add_proof(connect.qid, proof);
+                if connect.qid == 0 {
+                    controller
+                        .capsule_bytes_preferred
+                        .set(self.qpair.wire.capsule_bytes_preferred());
+                }
                 self.queue = Some(Queue {
                     read_empty: controller.read_empty(),
                     controller,

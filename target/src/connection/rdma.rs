@@ -150,7 +150,7 @@ impl Transport for Rdma {
 
     const TYPE: TransportType = TransportType::Rdma;
 
-    fn wire() -> RdmaWire {
+    fn wire(&self) -> RdmaWire {
         RdmaWire::default()
     }
 

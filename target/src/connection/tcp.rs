@@ -20,6 +20,7 @@ use super::moving::{self, MovedConnection};
 use super::transport::{Next, QueueCommands, Received, Transport};
 use crate::namespace::Admitted;
 use crate::qpair::tcp::TcpWire;
+use crate::same_kernel;
 
 /// Bytes asked of the socket at a time. Measured by others on this kind of socket: larger reads gain nothing.
 const READ_BYTES: usize = 256 << 10;
@@ -63,11 +64,18 @@ pub(crate) struct Tcp {
     prelude: Option<Prelude>,
     /// So many bytes of the replies were sent by the thread that the connection came from.
     sent_elsewhere: usize,
+    /// Whether the peer runs on this kernel, and the kernel has the fault that [`same_kernel`] describes.
+    shares_faulty_kernel: bool,
 }
 
 impl Tcp {
-    pub(crate) fn new(stream: Stream, may_move: bool) -> Self {
+    pub(crate) fn new(mut stream: Stream, may_move: bool) -> Self {
+        let shares_faulty_kernel = same_kernel::has_fault()
+            && stream
+                .as_portable()
+                .is_some_and(|socket| !same_kernel::has_crossed_card(socket.descriptor()));
         let mut tcp = Self {
+            shares_faulty_kernel,
             stream: LendingStream::new(stream, Kind::Target),
             framer: Framer::new(),
             is_flushed: true,
@@ -96,8 +104,8 @@ impl Transport for Tcp {
 
     const TYPE: TransportType = TransportType::Tcp;
 
-    fn wire() -> TcpWire {
-        TcpWire::new()
+    fn wire(&self) -> TcpWire {
+        TcpWire::new(self.shares_faulty_kernel)
     }
 
     #[inline]

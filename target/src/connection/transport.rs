@@ -39,7 +39,7 @@ pub(crate) trait Transport {
     const TYPE: TransportType;
 
     /// Returns the wire of a new connection.
-    fn wire() -> Self::Wire;
+    fn wire(&self) -> Self::Wire;
 
     /// Receives what has come. Pending means that nothing has.
     fn poll_receive(&mut self, cx: &mut Context<'_>, wire: &mut Self::Wire) -> Poll<io::Result<Received>>;

@@ -158,6 +158,7 @@ impl Controller {
                     TransportType::Rdma => (sgls::KEYED, crate::qpair::rdma::CAPSULE_BYTES_MAX),
                 };
                 data.sgls = (sgls::SUPPORTED | sgls::OFFSET | descriptor).into();
+                let capsule_bytes = self.capsule_bytes_preferred.get().unwrap_or(capsule_bytes);
                 data.ioccsz = ((64 + capsule_bytes) / 16).into();
                 data.iorcsz = 1.into();
                 data.msdbd = 1;

@@ -61,6 +61,11 @@ pub(crate) trait Wire {
     /// Called when the queue has been connected as an I/O queue.
     fn start_io(&mut self) {}
 
+    /// Returns the most data that this host should put into a capsule, if that is less than the transport's limit.
+    fn capsule_bytes_preferred(&self) -> Option<u32> {
+        None
+    }
+
     /// Tells the host why the connection ends, if the transport can.
     fn terminate(&mut self, _reason: TermReason, _offending: &[u8]) {}
 

@@ -16,20 +16,24 @@ use zerocopy::transmute_ref;
 use super::commands::{Capsule, Commands, State, Wire};
 use super::{ADMIN_CAPSULE_BYTES_MAX, CAPSULE_BYTES_MAX, H2C_DATA_BYTES_MAX};
 use crate::request::{Pieces, Request, TRANSFER_BYTES_MAX};
+use crate::same_kernel;
 
 /// What a connection has negotiated, and the PDUs that it has to write.
 #[derive(Debug)]
 pub(crate) struct TcpWire {
     /// Whether the ICReq has been answered.
     is_initialized: bool,
+    /// Whether the host is told to send one page in each PDU ([`same_kernel`]).
+    wants_single_pages: bool,
     encoder: Encoder,
     pub(crate) limits: FramerLimits,
     pub(crate) transmits: TransmitQueue,
 }
 
 impl TcpWire {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(shares_faulty_kernel: bool) -> Self {
         Self {
+            wants_single_pages: shares_faulty_kernel,
             is_initialized: false,
             encoder: Encoder::default(),
             limits: FramerLimits::default(),
@@ -78,6 +82,10 @@ impl Wire for TcpWire {
 
     fn start_io(&mut self) {
         self.limits.capsule_bytes_max = CAPSULE_BYTES_MAX;
+    }
+
+    fn capsule_bytes_preferred(&self) -> Option<u32> {
+        self.wants_single_pages.then_some(same_kernel::PDU_DATA_BYTES)
     }
 
     fn terminate(&mut self, reason: TermReason, offending: &[u8]) {
@@ -144,11 +152,13 @@ impl<T> Commands<T, TcpWire> {
             return self.terminate(TermReason::invalid_field(10), &[]);
         }
         let digests: Digests = request.dgst.digests();
+        // Linux takes one R2T for a command. Weft's own initiator takes more, and its sockets copy the data.
+        self.wire.wants_single_pages &= request.maxr2t_z.get() == 0;
+        let data_bytes = self.wire.capsule_bytes_preferred().unwrap_or(H2C_DATA_BYTES_MAX);
         // The response itself carries no digest.
-        self.wire.encoder.ic_resp(
-            &mut self.wire.transmits,
-            &IcResp::new(digests, H2C_DATA_BYTES_MAX),
-        );
+        self.wire
+            .encoder
+            .ic_resp(&mut self.wire.transmits, &IcResp::new(digests, data_bytes));
         self.wire.encoder = Encoder {
             digests,
             pda_z: request.hpda,

@@ -1,4 +1,4 @@
-//! What the kernel does to an agent's drive I/O: protection information, and a drive whose queue is frozen.
+//! What the kernel does to an agent's I/O: protection information, a drive whose queue is frozen, and a host on the same kernel.
 
 use std::path::Path;
 
@@ -65,6 +65,21 @@ pub(super) fn protection(program: &Path) -> anyhow::Result<()> {
         guest.run("! dmesg | grep -iE 'guard|protection error|i/o error' && ! weft drive list | grep -E 'failed|unreachable'")?;
         // The data of a stripe is one command, not one for each of the 1,024 blocks.
         guest.run("commands=$(awk '{print $5}' /sys/block/$(node protected)/stat); echo $commands; test $commands -lt 1024").map(drop)
+    })
+}
+
+/// The host writes from huge pages to the agent on its own kernel. Some writes span two huge pages.
+pub(super) fn local_host(program: &Path) -> anyhow::Result<()> {
+    with_pools(program, |guest| {
+        guest.run("connect healthy && echo always > /sys/kernel/mm/transparent_hugepage/enabled")?;
+        guest.run(
+            "(fio --name=v --filename=/dev/$(disk healthy) --direct=1 --ioengine=io_uring --iodepth=32 --rw=write --bs=252k \
+             --size=16m --verify=crc32c --verify_fatal=1 --verify_state_save=0 > fio.log; echo $? > ended) &",
+        )?;
+        guest.run("has_crashed() { dmesg | grep usercopy:; }; has_ended() { test -s ended || has_crashed; }; wait_for has_ended")?;
+        guest
+            .run("! has_crashed && test $(cat ended) = 0 && grep 'thp_fault_alloc [1-9]' /proc/vmstat")
+            .map(drop)
     })
 }
 

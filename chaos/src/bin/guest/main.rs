@@ -27,6 +27,7 @@
 //! - `rdma-loss`: two agents keep their association, and complete each write in time, while their link drops packets.
 //! - `debian`: the package is installed as the manual says, on several kinds of NVMe drive, which are reset, pulled and reordered.
 //! - `protection`, `frozen-queue`: an agent in a guest has a drive with protection information, and a drive that hangs.
+//! - `local-host`: Linux writes from huge pages to an agent on the same kernel.
 //! - `smart`: an agent in a guest reports the SMART data of an NVMe drive.
 //!
 //! `guest PATH-OF-WEFT NAME…` runs only the named tests. `GUEST_KERNEL=6.1` or `6.12` selects an older kernel.
@@ -73,7 +74,7 @@ const GUEST_HOSTNQN: &str = "nqn.2014-08.org.nvmexpress:uuid:6b1f2c3d-0000-4000-
 type Test = fn(&Path) -> anyhow::Result<()>;
 
 /// The name, title and function of each test. The longest tests come first, so that none is left to run alone at the end.
-const TESTS: [(&str, &str, Test); 26] = [
+const TESTS: [(&str, &str, Test); 27] = [
     ("debian", "the package on Debian 12", debian::test),
     ("zns", "ZNS drives with zones of a real size", zoned::zns),
     ("null-blk", "small zones that fill up", zoned::null_blk),
@@ -130,6 +131,11 @@ const TESTS: [(&str, &str, Test); 26] = [
         "frozen-queue",
         "a drive that hangs beside a healthy drive",
         drive_faults::hang,
+    ),
+    (
+        "local-host",
+        "a host on its agent's kernel",
+        drive_faults::local_host,
     ),
     ("smart", "an agent reads a drive's SMART data", smart::test),
 ];

@@ -10,6 +10,7 @@ use rustix::process::{Resource, getrlimit};
 use rustix::thread::{CapabilitySet, capabilities};
 use weft_block::drive::Drive;
 use weft_client::{Finding, Verdict, format_bytes};
+use weft_target::same_kernel;
 
 use super::Timings;
 
@@ -34,28 +35,37 @@ pub(super) fn check_kernel_and_limits() -> Vec<Finding> {
     vec![
         judge_kernel(release.trim()),
         check_host_driver(Path::new("/"), release.trim()),
+        check_local_hosts(),
         judge_open_files(getrlimit(Resource::Nofile).current),
         judge_locked_memory(getrlimit(Resource::Memlock).current.filter(|_| !may_lock)),
     ]
 }
 
 fn judge_kernel(release: &str) -> Finding {
-    let mut numbers = release
-        .split(|c: char| !c.is_ascii_digit())
-        .map(str::parse::<u32>);
-    let version = numbers
-        .next()
-        .and_then(Result::ok)
-        .zip(numbers.next().and_then(Result::ok));
     let finding = |remark| Finding::ok("kernel", format!("Linux {release}{remark}"));
     let action = "run Linux 6.1 or later";
-    match version {
+    match same_kernel::version_of(release) {
         Some(version) if version >= KERNEL_TESTED => finding(""),
         Some(version) if version < KERNEL_MIN => {
             finding(": a drive that hangs may stall the others").judged(Verdict::Warning, action)
         }
         _ => finding(" is not tested with Weft").judged(Verdict::Note, action),
     }
+}
+
+fn check_local_hosts() -> Finding {
+    if !same_kernel::has_fault() {
+        return Finding::ok(
+            "local_host",
+            "this kernel can be the NVMe/TCP host of its own agent",
+        );
+    }
+    let message = "this kernel can crash if it is the NVMe/TCP host of its own agent, and a program writes with O_DIRECT from a \
+                   buffer that does not start at a page; Weft prevents the crash for other writes, which makes long writes slower";
+    Finding::ok("local_host", message).judged(
+        Verdict::Warning,
+        "if volumes are mounted on this server, run Linux 6.5 or later, or boot with hardened_usercopy=off",
+    )
 }
 
 /// Checks that the kernel under `root` can be a host of volumes.
