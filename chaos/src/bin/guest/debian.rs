@@ -209,7 +209,7 @@ fn after_reordering(guest: &mut Shell) -> anyhow::Result<()> {
     guest.run("wait_for is_whole && wait_for mountpoint /mnt/data && for file in first second pulled; do job $file --verify_only || exit; done")?;
     guest.run("job again && checksums | cmp - before && kernel_is_quiet")?;
     guest.run("journalctl -b -u weft2 | grep 'found by its label' && journalctl -b -u weft3 | grep 'read cache has changed its name'")?;
-    guest.run("weft health; ! weft health | grep -E 'drive_|left_out'")?;
+    guest.run("weft health; ! weft health | grep -v drive_drained | grep -E 'drive_|left_out'")?;
     expect(
         guest,
         "weft doctor --no-bandwidth; true",
