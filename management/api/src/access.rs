@@ -52,7 +52,7 @@ impl Caller {
     }
 
     /// Fails unless the caller is an administrator or the cluster is open. Guards the actions that the agent performs with
-    /// its own rights, for which the cluster does not check the caller.
+    /// the agent's rights, for which the cluster does not check the caller.
     pub(crate) async fn require_administrator(&self, what: &str) -> Result<()> {
         match &self.credential {
             Some((_, Role::Administrator)) => Ok(()),

@@ -105,8 +105,8 @@ fn claim(name: &str) -> Option<UnixDatagram> {
     Some(socket)
 }
 
-/// Writes the lock file, renews it until the last `Lock` is dropped, and then deletes it. The file is empty, so that it fits
-/// on a full disk.
+/// Writes the lock file, renews the file until the last `Lock` is dropped, and then deletes the file. The file is empty, so a
+/// full disk can still be locked.
 async fn keep(
     store: Store,
     path: Path,

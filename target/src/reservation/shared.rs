@@ -104,7 +104,7 @@ impl SharedReservations {
     /// Adds a copy, and returns its index, version and table. `waker` is woken when the copy has to catch up.
     pub(super) fn add_copy(&self, waker: Waker) -> (usize, u64, ReservationTable) {
         let mut state = self.state();
-        // A copy does not report its progress while it is the only copy, so wake it to report now.
+        // A sole copy reports no progress, so wake that copy to report now.
         state.copies.iter().for_each(|copy| copy.waker.wake_by_ref());
         let version = state.version;
         state.copies.push(TableCopy {

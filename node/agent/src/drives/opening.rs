@@ -374,7 +374,8 @@ impl Opener {
     /// Puts the drive into service if the data plane is running; otherwise the data plane does so when it starts. Returns when the
     /// drive serves or has been closed.
     async fn offer(&mut self, drive: Rc<LocalDrive>) -> Retry {
-        let (open, retry) = (Rc::downgrade(&drive), Rc::clone(&drive.retry));
+        let open = Rc::downgrade(&drive);
+        let retry = Rc::clone(&drive.retry);
         self.state.drives.borrow_mut().push(Rc::clone(&drive));
         self.startup = None;
         match self.data_plane() {

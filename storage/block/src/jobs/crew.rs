@@ -1,7 +1,7 @@
 //! The crew: the data threads of a process, which run each other's jobs.
 //!
 //! Each thread has a queue of the jobs that it has handed over. An idle thread takes the oldest job from another thread's
-//! queue. A thread takes its own jobs back if no other thread has taken a job during a whole iteration of its event loop.
+//! queue. The submitting thread takes the jobs back if no other thread has taken a job during a whole event-loop iteration.
 
 use std::cell::{Cell, OnceCell};
 use std::collections::VecDeque;

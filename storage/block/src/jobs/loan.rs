@@ -88,7 +88,7 @@ pub struct Loan<K: 'static> {
 impl<K> Unpin for Loan<K> {}
 
 /// Creates a job from the work that `borrow` returns. The work may use the parts of `kept` that can cross threads, and stores
-/// its results in `kept`.
+/// the results in `kept`.
 pub fn lend<K>(kept: K, borrow: impl for<'a> FnOnce(&'a mut K) -> Work<'a>) -> (Job, Loan<K>) {
     let mut kept = NonNull::from(Box::leak(Box::new(kept)));
     // SAFETY: this is the only reference to the value. The loan neither uses nor frees the value while the work is waiting or

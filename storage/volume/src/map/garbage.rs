@@ -31,7 +31,7 @@ pub(crate) const GARBAGE_TAG: u16 = 24;
 /// costs a tenth as much as writing a block.
 const SAMPLE_EVERY: usize = 16;
 const SAMPLE_CLOSELY_EVERY: usize = 4;
-/// Of the lookups that need a read and are not worth a read by themselves, one in this many is made.
+/// The sampling interval for lookups whose own benefit does not justify their read.
 ///
 /// When the pool is low on space, every lookup is worth a read, because a badly chosen victim costs as much as a thousand
 /// lookups.

@@ -1,8 +1,8 @@
 //! The tree of layers: which sequences belong to which layer, and which layers are snapshots.
 //!
 //! A snapshot *cuts* the top layer: later sequences go to a new top layer above the cut. So writes, replay and compaction all
-//! derive a block's layer from its sequence. A layer without a snapshot is joined to its only child, or discarded if it has
-//! no child. This module does not handle the records in the layers. `docs/design/snapshots.md` has the reasons.
+//! derive a block's layer from the block's sequence. A layer without a snapshot is joined to its only child, or discarded if
+//! there is no child. This module does not handle the records in the layers. `docs/design/snapshots.md` has the reasons.
 
 use std::collections::{BTreeMap, BTreeSet};
 
