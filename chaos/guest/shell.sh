@@ -19,7 +19,8 @@ start_load() {
     pass=0
     until [ -e /tmp/stop ]; do
       pass=$((pass + 1))
-      fio --name="$1" --filename="/dev/$1" --direct=1 --ioengine=io_uring --iodepth=16 --rw=randwrite --bsrange=4k-64k \
+      # Not io_uring: after a failover, Linux 6.1 fails such commands with EAGAIN if it has to split them.
+      fio --name="$1" --filename="/dev/$1" --direct=1 --ioengine=libaio --iodepth=16 --rw=randwrite --bsrange=4k-64k \
         --size=8m --randseed="$pass" --verify=pattern --verify_pattern="0x$(printf 5a%06x "$pass")%o" --verify_backlog=64 \
         --verify_fatal=1 --verify_state_save=0 > "/tmp/$1.log" 2>&1 || { cat "/tmp/$1.log"; touch /tmp/failed; exit 1; }
       echo >> "/tmp/$1.passes"
