@@ -276,6 +276,40 @@ impl Host {
         window
     }
 
+    /// Sends one command of `workload` at a random time in each `interval`, for `window`. A command that is due waits for the
+    /// previous command.
+    pub(crate) fn run_paced(
+        &mut self,
+        workload: &Workload,
+        interval: Duration,
+        window: Duration,
+    ) -> anyhow::Result<Window> {
+        for connection in &mut self.connections {
+            connection.free = vec![0];
+        }
+        let start = Instant::now();
+        let mut latency = Latencies::default();
+        for index in 0..window.div_duration_f64(interval).ceil() as u32 {
+            let due = interval * index + interval.mul_f64(self.random.random());
+            std::thread::sleep(due.saturating_sub(start.elapsed()));
+            self.commands_left = 1;
+            let deadline = Instant::now() + COMMAND_TIMEOUT;
+            while self.poll_connections(workload, 1, start, Some(&mut latency), true)? == 0 {
+                ensure!(
+                    Instant::now() < deadline,
+                    "a command did not complete within {COMMAND_TIMEOUT:?}"
+                );
+                self.wait()?;
+            }
+        }
+        self.commands_left = u64::MAX;
+        Ok(Window {
+            value: latency.count() as f64 / start.elapsed().as_secs_f64(),
+            latency,
+            ..Window::default()
+        })
+    }
+
     /// Chooses another series of random commands.
     pub(crate) fn reseed(&mut self, seed: u64) {
         self.random = SmallRng::seed_from_u64(seed);

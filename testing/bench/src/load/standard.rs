@@ -1,5 +1,7 @@
 //! The loads of `weft bench agents` and `weft bench volume`.
 
+use std::time::Duration;
+
 use super::host::Workload;
 use crate::measure::pairs::Window;
 
@@ -11,6 +13,8 @@ pub(crate) struct Standard {
     /// Commands of 4 KiB are random, and larger ones sequential.
     pub(crate) kib: u32,
     pub(crate) depth: usize,
+    /// The time between two commands of a host. `None` sends the next command as soon as there is room.
+    pub(crate) interval: Option<Duration>,
 }
 
 /// Reads come first, so that they find the data as the preparation left it.
@@ -30,7 +34,20 @@ pub(crate) const LOADS: [Standard; 11] = [
 
 impl Standard {
     pub(crate) const fn new(reads: u32, kib: u32, depth: usize) -> Self {
-        Self { reads, kib, depth }
+        Self {
+            reads,
+            kib,
+            depth,
+            interval: None,
+        }
+    }
+
+    /// Returns this load with one command of each host in every `interval`.
+    pub(crate) const fn every(self, interval: Duration) -> Self {
+        Self {
+            interval: Some(interval),
+            ..self
+        }
     }
 
     pub(crate) fn is_sequential(self) -> bool {

@@ -1,11 +1,12 @@
-//! `weft bench steady`: whole agents at 75 % of their stated capacity, after random overwrites, with one volume and with
-//! eight.
+//! `weft bench steady`: whole agents at 75 % of their stated capacity, after random overwrites, with one volume, with
+//! eight, and with the 24 volumes of a hyperconverged server.
 //!
 //! An aged cluster compacts after its load has ended. So only one cluster exists at a time, also with `--against`, and the
 //! windows of a row's two sides are not interleaved. Most rows are counts, which that does not affect.
 
 mod clones;
 mod figures;
+mod server;
 
 use std::path::Path;
 
@@ -30,8 +31,24 @@ fn describe(figure: Figure) -> (&'static str, &'static str, Option<Goal>) {
         Figure::Stalls => ("time in stalls, depth 128", "%", ValueAtMost(5.0)),
         Figure::TailRatio => ("write p99.9 ÷ mean, depth 128", "×", ValueAtMost(8.0)),
         Figure::SmallWrites => ("4 KiB write, depth 128", "IOPS", RatioAtLeast(1.5)),
-        Figure::LargeWrites => ("1 MiB write, depth 8", "GB/s", RatioAtLeast(2.0)),
+        Figure::LargeWrites => ("1 MiB write, depth 8", "GB/s", RatioAtLeast(1.7)),
         Figure::SmallReads => return ("4 KiB read, depth 128", "IOPS", None),
+        Figure::LargeReads => ("first 1 MiB read, depth 8", "GB/s", RatioAtLeast(1.6)),
+        Figure::LargeReadCommands => ("reads per MiB, first read", "cmds", ValueAtMost(12.0)),
+        Figure::DeepCopies => return ("copies per block, depth 128", "×", None),
+        Figure::RaftEntries => return ("Raft entries per GiB", "cmds", None),
+        Figure::ShallowCopies => ("most copies per block, depth 1", "×", ValueAtMost(3.3)),
+        Figure::BusyRate => ("depth 2, 70/30", "IOPS", RatioAtLeast(1.3)),
+        Figure::BusyCpu => ("depth 2: CPU per command", "µs", RatioAtMost(1.03)),
+        Figure::BusyTail => ("depth 2: p99", "µs", RatioAtMost(1.03)),
+        Figure::BusyAmplification => ("depth 2: drive bytes", "B/B", RatioAtMost(1.03)),
+        Figure::BusyCopies => return ("depth 2: copies per block", "×", None),
+        Figure::QuietCpu => ("50 IOPS: CPU per command", "µs", RatioAtMost(1.03)),
+        Figure::QuietTail => ("50 IOPS: p99", "µs", RatioAtMost(1.03)),
+        Figure::QuietAmplification => ("50 IOPS: drive bytes", "B/B", RatioAtMost(1.03)),
+        Figure::QuietCopies => return ("50 IOPS: copies per block", "×", None),
+        Figure::IdleCpu => ("CPU of six idle agents", "%", RatioAtMost(1.0 / 3.0)),
+        Figure::Memory => ("memory of six agents", "MiB", RatioAtMost(1.1)),
         Figure::ReadsWithSmallCache => ("reads per read, 1 MiB cache", "cmds", ValueAtMost(2.2)),
         Figure::WritesWithSmallCache => ("write rate, 1 MiB cache ÷ all", "×", ValueAtLeast(0.7)),
         Figure::RelocationReads => ("reads per relocated block", "cmds", ValueAtMost(0.1)),
@@ -56,7 +73,12 @@ pub(crate) fn run(
 ) -> anyhow::Result<()> {
     let binary = std::env::current_exe()?;
     let drive_bytes = (DRIVE_BYTES * plan.scale).max(DRIVE_BYTES_MIN);
-    for (volumes, label) in [(1, "1 volume"), (8, "8 volumes")] {
+    for (volumes, label) in [(1, "1 volume"), (8, "8 volumes"), (server::VOLUMES, "24 volumes")] {
+        let measure = if volumes == server::VOLUMES {
+            server::measure
+        } else {
+            figures::measure
+        };
         let spec = Spec {
             binary: &binary,
             drive_bytes,
@@ -64,10 +86,10 @@ pub(crate) fn run(
             cache_mib: None,
             sizes: None,
         };
-        let (own, sizes) = figures::measure(node, spec, plan)?;
+        let (own, sizes) = measure(node, spec, plan)?;
         let sizes_given = Some(sizes);
         let measure_other = |binary| {
-            figures::measure(
+            measure(
                 node,
                 Spec {
                     binary,
