@@ -53,6 +53,9 @@ pub struct ControllerInfo {
     pub compare_and_write: bool,
     /// Whether the controller supports Copy.
     pub copy: bool,
+    /// Whether the controller supports Weft's Gather Read.
+    #[doc(hidden)]
+    pub gather_read: bool,
     /// Most in-capsule data of an I/O command, in bytes.
     pub capsule_bytes_max: u32,
     /// Most ranges in one Dataset Management command.

@@ -19,9 +19,11 @@ use std::time::Instant;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use weft_block::batch::recent;
+use weft_block::gather::read_plainly;
 use weft_block::{BlockDevice, DeviceInfo, Durability, Extended, Io, Response};
 use weft_buffer::{Bytes, BytesMut, List};
 use weft_proto::nvme::command::{DSM_RANGES_MAX, DsmRange, submit};
+use weft_proto::nvme::gather;
 use weft_proto::nvme::identify::{IdentifyNamespace, rescap};
 use weft_proto::nvme::sqe::Sqe;
 use weft_proto::units::{BlockCount, Lba, LbaRange};
@@ -118,9 +120,9 @@ impl Namespace {
         let bytes = match &payload {
             Payload::None => 0,
             Payload::Out(data) => scattered_len(data),
-            Payload::In(bytes) => *bytes,
+            Payload::In(bytes) | Payload::Gathered { bytes, .. } => *bytes,
         };
-        let asked = if matches!(payload, Payload::In(_)) {
+        let asked = if matches!(payload, Payload::In(_) | Payload::Gathered { .. }) {
             bytes
         } else {
             0
@@ -141,6 +143,29 @@ impl Namespace {
             asked,
             at,
         }
+    }
+
+    /// Starts one Gather Read for `ranges`. Returns `None` if the controller lacks the command, if the ranges exceed its
+    /// limits, or if a plain read is enough.
+    fn start_gather_read(&self, ranges: &[LbaRange]) -> Option<Io<List<Bytes>>> {
+        let limits = self.controller.info();
+        if !limits.gather_read || ranges.len() < 2 {
+            return None;
+        }
+        let info = self.info.get();
+        let lengths: List<usize> = ranges
+            .iter()
+            .map(|range| info.check_read(*range).ok())
+            .collect::<Option<_>>()?;
+        let bytes = u32::try_from(lengths.iter().sum::<usize>()).ok();
+        let bytes = bytes.filter(|bytes| *bytes <= limits.transfer_bytes_max)?;
+        let (sqe, list) = gather::encode(self.nsid, ranges)?;
+        let payload = Payload::Gathered { list, bytes };
+        let started = self.start(Op::Read, Effect::None, ranges[0], sqe, payload);
+        Some(Io::running(async move {
+            let mut data = started.await?.data;
+            Ok(lengths.into_iter().map(|length| data.split_to(length)).collect())
+        }))
     }
 
     /// Runs a command over each part of a range that may be as long as the device, some at a time.
@@ -235,6 +260,11 @@ impl BlockDevice for Namespace {
             }
             Ok(data.freeze())
         })
+    }
+
+    fn read_gathered(&self, ranges: &[LbaRange]) -> Io<List<Bytes>> {
+        self.start_gather_read(ranges)
+            .unwrap_or_else(|| read_plainly(self, ranges))
     }
 
     fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {

@@ -207,6 +207,11 @@ impl BlockDevice for RemoteDrive {
         self.start(move |namespace| namespace.read(range))
     }
 
+    fn read_gathered(&self, ranges: &[LbaRange]) -> Io<List<Bytes>> {
+        let ranges = List::from(ranges);
+        self.start(move |namespace| namespace.read_gathered(&ranges))
+    }
+
     fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
         if self.is_replacing() {
             let data = List::from(data);

@@ -13,8 +13,9 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use weft_block::batch::recent;
 use weft_block::{BlockError, DeviceInfo, Durability, Io};
-use weft_buffer::{Bytes, BytesMut};
+use weft_buffer::{Bytes, BytesMut, List};
 use weft_proto::nvme::command::{BlockRange, DsmRange, NvmCommand};
+use weft_proto::nvme::gather::decode as decode_extents;
 use weft_proto::nvme::log::AnaState;
 use weft_proto::nvme::status::Status;
 use weft_proto::units::{Lba, LbaRange};
@@ -79,7 +80,7 @@ fn op_of(command: &Result<NvmCommand, Status>) -> Op {
     match command {
         Ok(NvmCommand::Flush) => Op::Flush,
         Ok(NvmCommand::Write { .. }) => Op::Write,
-        Ok(NvmCommand::Read { .. }) => Op::Read,
+        Ok(NvmCommand::Read { .. } | NvmCommand::GatherRead { .. }) => Op::Read,
         Ok(NvmCommand::Compare { .. }) => Op::Compare,
         Ok(NvmCommand::WriteZeroes { .. }) => Op::WriteZeroes,
         Ok(NvmCommand::DatasetManagement { .. }) => Op::Deallocate,
@@ -112,8 +113,10 @@ pub(crate) fn start(mut request: IoRequest, tally: Option<&mut Tally>) -> Execut
     }
     let command = NvmCommand::parse(&request.sqe);
     let op = op_of(&command);
-    let received = total(&request.data);
+    // The list of a Gather Read is no payload.
+    let received = if op == Op::Read { 0 } else { total(&request.data) };
     let submitted = match command {
+        Ok(NvmCommand::GatherRead { extents }) => start_gather_read(&request, extents),
         Ok(NvmCommand::Read { range }) => start_read(&request, range),
         Ok(NvmCommand::Write { range, fua }) => start_write(&request, range, durability(fua)),
         Ok(command) => {
@@ -209,6 +212,28 @@ fn start_long_read(access: CommandDevice<'_>, range: LbaRange) -> DeviceIo {
     }
 }
 
+/// Starts a Gather Read of `count` extents. The limits of a Read apply to the sum of the extents.
+fn start_gather_read(request: &IoRequest, count: u16) -> Result<DeviceIo, Status> {
+    let access = admitted(request)?;
+    let drive = access.drive().ok_or(Status::INVALID_OPCODE.dnr())?;
+    let info = access.open.info();
+    let extents = decode_extents(&gather(&request.data), count)?;
+    let bytes = extents.iter().map(|extent| extent.count).sum::<u64>() * u64::from(info.block_bytes);
+    if bytes > u64::from(TRANSFER_BYTES_MAX) {
+        return Err(Status::INVALID_FIELD.dnr());
+    }
+    if bytes > u64::from(request.answer_bytes_max) {
+        return Err(Status::INVALID_SGL_LENGTH.dnr());
+    }
+    access.open.namespace.health.reads.add(bytes);
+    let ranges = List::from_iter(extents.into_iter().flat_map(|extent| parts(extent, &info)));
+    let read = drive.read_gathered(&ranges);
+    // One buffer frees the gaps that were read along with the extents.
+    Ok(DeviceIo::Read(Io::running(
+        async move { Ok(gather(&read.await?)) },
+    )))
+}
+
 fn start_write(request: &IoRequest, range: BlockRange, durability: Durability) -> Result<DeviceIo, Status> {
     let data = &request.data[..];
     let access = admitted(request)?;
@@ -296,7 +321,9 @@ async fn execute_command(request: &IoRequest, command: NvmCommand) -> Outcome {
     let access = admitted(request)?;
     let info = access.open.info();
     let outcome: Result<Pieces, BlockError> = match command {
-        NvmCommand::Read { .. } | NvmCommand::Write { .. } => unreachable!("begun by `start`"),
+        NvmCommand::Read { .. } | NvmCommand::GatherRead { .. } | NvmCommand::Write { .. } => {
+            unreachable!("begun by `start`")
+        }
         NvmCommand::Compare { range } => return compare(access, range, &info, data).await,
         NvmCommand::Verify { range } => {
             let mut done = Ok(Pieces::new());

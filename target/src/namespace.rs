@@ -292,6 +292,14 @@ impl CommandDevice<'_> {
         }
     }
 
+    /// Returns the command's access to a drive, or `None` if the namespace is not a drive.
+    pub(crate) fn drive(&self) -> Option<Admission> {
+        match self.access() {
+            Access::Reserved(admission) => Some(admission),
+            Access::Plain(_) => None,
+        }
+    }
+
     pub(crate) fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
         match self.access() {
             Access::Reserved(admission) => admission.write(start, data, durability),

@@ -8,6 +8,7 @@ use std::time::Instant;
 use smallvec::SmallVec;
 use weft_buffer::Bytes;
 use weft_proto::fabrics::command::FabricsCommand;
+use weft_proto::nvme::gather;
 use weft_proto::nvme::opcode::NvmOpcode;
 use weft_proto::nvme::sqe::Sqe;
 use weft_proto::nvme::status::Status;
@@ -64,7 +65,12 @@ impl<T> Request<T> {
 
     /// Whether the command only reads, so that the target can drop the command once its host has gone.
     pub(crate) fn changes_nothing(&self) -> bool {
-        const READING: [NvmOpcode; 3] = [NvmOpcode::READ, NvmOpcode::COMPARE, NvmOpcode::VERIFY];
+        const READING: [NvmOpcode; 4] = [
+            NvmOpcode::READ,
+            gather::OPCODE,
+            NvmOpcode::COMPARE,
+            NvmOpcode::VERIFY,
+        ];
         self.fused_first.is_none() && READING.contains(&NvmOpcode(self.sqe.opcode))
     }
 

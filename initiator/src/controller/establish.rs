@@ -12,6 +12,7 @@ use weft_proto::fabrics::property::{Capabilities, Configuration, ControllerStatu
 use weft_proto::fabrics::rdma::ConnectRequest;
 use weft_proto::nvme::command::{Cns, DSM_RANGES_MAX, submit};
 use weft_proto::nvme::feature::{AsyncEventConfig, FeatureId, NumberOfQueues};
+use weft_proto::nvme::gather;
 use weft_proto::nvme::identify::{
     IDENTIFY_BYTES, IdentifyController, IdentifyControllerNvm, cmic, cntrltype, ctratt, oncs,
 };
@@ -317,6 +318,7 @@ async fn controller_info(
         reservations: optional(oncs::RESERVATIONS),
         compare_and_write: identity.fuses.get() & 1 != 0,
         copy: optional(oncs::COPY),
+        gather_read: gather::is_announced(identity) && capsule_bytes_max as usize >= gather::LIST_BYTES_MAX,
         capsule_bytes_max: capsule_bytes_max.min(TRANSFER_BYTES_MAX),
         dsm_ranges_max,
         dsm_range_blocks_max,

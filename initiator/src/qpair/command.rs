@@ -20,6 +20,14 @@ pub enum Payload {
     Out(List<Bytes>),
     /// Controller to host: at most this many bytes, at most [`TRANSFER_BYTES_MAX`].
     In(u32),
+    /// As [`Self::In`], for a Gather Read.
+    #[doc(hidden)]
+    Gathered {
+        /// The list of extents, which has to fit into the command's capsule.
+        list: Bytes,
+        /// The sum of the extents.
+        bytes: u32,
+    },
 }
 
 /// A command to submit. CID and data pointer are the queue pair's to set.

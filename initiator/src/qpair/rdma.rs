@@ -145,7 +145,7 @@ impl RdmaWire {
         let bytes = match payload {
             Payload::None => 0,
             Payload::Out(data) => scattered_len(data),
-            Payload::In(bytes) => *bytes,
+            Payload::In(bytes) | Payload::Gathered { bytes, .. } => *bytes,
         };
         let is_inline = is_io && matches!(payload, Payload::Out(_)) && bytes <= self.capsule_bytes_max;
         let staged = &mut self.staged[slot_of(sqe.cid.get())];
@@ -155,20 +155,23 @@ impl RdmaWire {
                 return Ok(false);
             }
         }
-        let Some(capsule) = self
-            .queue
-            .begin_transfer(SQE_BYTES + if is_inline { bytes } else { 0 }, ())
-        else {
+        let in_capsule_bytes = match payload {
+            Payload::Gathered { list, .. } => list.len() as u32,
+            _ if is_inline => bytes,
+            _ => 0,
+        };
+        let Some(capsule) = self.queue.begin_transfer(SQE_BYTES + in_capsule_bytes, ()) else {
             return Ok(false);
         };
         let data = staged
             .buffer
             .as_ref()
             .map_or(capsule.skip(SQE_BYTES), |buffer| buffer.local);
-        staged.is_inbound = matches!(payload, Payload::In(_));
+        staged.is_inbound = matches!(payload, Payload::In(_) | Payload::Gathered { .. });
         match payload {
             Payload::Out(pieces) => self.queue.gather(data, pieces),
-            // Only a Read has to fill its buffer. No response says how much any other command has written.
+            Payload::Gathered { list, .. } => self.queue.endpoint().copy_in(capsule.skip(SQE_BYTES), list),
+            // Only a read has to fill its buffer. No response says how much any other command has written.
             Payload::In(_) if !(is_io && NvmOpcode(sqe.opcode) == NvmOpcode::READ) => {
                 self.queue.endpoint().copy_in(data, &vec![0; bytes as usize]);
             }

@@ -181,7 +181,10 @@ impl Wire for TcpWire {
                     }
                 }
             }
-            Payload::In(bytes) => {
+            Payload::In(bytes) | Payload::Gathered { bytes, .. } => {
+                if let Payload::Gathered { list, .. } = payload {
+                    in_capsule.push(list);
+                }
                 sqe.sgl1 = SglDescriptor::transport(bytes);
                 Data::In {
                     bytes,

@@ -5,6 +5,7 @@
 mod association;
 mod authentication;
 mod commands;
+mod gather;
 mod in_doubt;
 mod link;
 mod multipath;

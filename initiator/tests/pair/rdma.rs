@@ -16,6 +16,7 @@ use weft_rdma::Fabric as _;
 use weft_rdma::model::{Counts, Model};
 use weft_target::accept::{Authorizer, ConnectNames, RdmaAccepted, Redirect, serve_moved, serve_rdma};
 
+use crate::gather::commands_for_scattered_blocks;
 use crate::rig::*;
 
 /// Serves `node` on `model`, and returns the way to it.
@@ -69,6 +70,18 @@ fn more_commands_of_all_sizes_than_slots_or_memory_hold_keep_their_data() {
                 .map(|&(lba, blocks)| assert_written(&device, lba, blocks)),
         )
         .await;
+    });
+}
+
+#[test]
+fn one_command_reads_scattered_blocks() {
+    run(async {
+        let model = Model::default();
+        let node = memory_node().await;
+        assert_eq!(
+            commands_for_scattered_blocks(listen(&model, &node, None)).await,
+            1
+        );
     });
 }
 

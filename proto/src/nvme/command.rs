@@ -263,6 +263,12 @@ pub enum NvmCommand {
     },
     /// One of the reservation commands.
     Reservation(ReservationCommand),
+    /// Weft's Gather Read.
+    #[doc(hidden)]
+    GatherRead {
+        /// Extents in the capsule, 1 to 256.
+        extents: u16,
+    },
 }
 
 /// Reservation commands.
@@ -331,6 +337,9 @@ impl NvmCommand {
             NvmOpcode::COPY => Self::Copy {
                 destination: range.start,
                 ranges: (cdw12 & 0xff) as u16 + 1,
+            },
+            super::gather::OPCODE => Self::GatherRead {
+                extents: (cdw10 & 0xff) as u16 + 1,
             },
             _ => Self::Reservation(ReservationCommand::parse(sqe)?),
         })

@@ -52,6 +52,8 @@ pub mod drive;
 mod extended;
 #[cfg(feature = "testing")]
 pub mod faulty;
+#[doc(hidden)]
+pub mod gather;
 pub mod huge;
 mod io;
 pub mod jobs;
@@ -174,6 +176,15 @@ pub trait BlockDevice {
     fn read_segments(&self, range: LbaRange) -> Io<List<Bytes>> {
         let read = self.read(range);
         Io::running(async move { Ok([read.await?].into()) })
+    }
+
+    /// Reads each of `ranges`, and returns one buffer for each range. Ascending ranges need the fewest operations.
+    ///
+    /// An error does not say which range has failed, and may even concern blocks between two ranges. After an error, read the
+    /// ranges one by one.
+    #[doc(hidden)]
+    fn read_gathered(&self, ranges: &[LbaRange]) -> Io<List<Bytes>> {
+        gather::read_plainly(self, ranges)
     }
 
     /// Writes `data` at `start`. The buffers may have any length, but must add up to whole blocks.

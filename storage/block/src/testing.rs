@@ -69,6 +69,9 @@ const CASES: &[(&str, Case)] = &[
     ("segments_hold_what_a_read_returns", |d| {
         Box::pin(segments_hold_what_a_read_returns(d))
     }),
+    ("gathered_ranges_hold_what_reads_return", |d| {
+        Box::pin(gathered_ranges_hold_what_reads_return(d))
+    }),
     ("many_small_segments_are_one_write", |d| {
         Box::pin(many_small_segments_are_one_write(d))
     }),
@@ -340,6 +343,24 @@ async fn segments_hold_what_a_read_returns(d: Blocks) {
     assert_eq!(zeroed.await, Ok(()));
     check().await;
     let beyond = d.device.read_segments(range(d.blocks, 1)).await;
+    assert!(matches!(beyond, Err(BlockError::OutOfRange { .. })));
+}
+
+async fn gathered_ranges_hold_what_reads_return(d: Blocks) {
+    let count = d.transfer_max.min(d.blocks);
+    d.write(0, &d.pattern(count, 6)).await;
+    // Adjacent, near, far, descending and overlapping ranges; then more than one command can name, or transfer.
+    let mixed =
+        [(0, 1), (1, 2), (5, 1), (count - 1, 1), (2, 2), (3, 1)].map(|(start, count)| range(start, count));
+    let many = Vec::from_iter((0..300).map(|index| range(index * 7 % count, 1)));
+    for ranges in [&mixed[..], &many, &[range(0, count); 2], &[]] {
+        let gathered = d.device.read_gathered(ranges).await.expect("read");
+        assert_eq!(gathered.len(), ranges.len());
+        for (range, data) in ranges.iter().zip(gathered) {
+            assert!(d.read(range.start.0, range.count).await == data, "{range:?}");
+        }
+    }
+    let beyond = d.device.read_gathered(&[range(0, 1), range(d.blocks, 1)]).await;
     assert!(matches!(beyond, Err(BlockError::OutOfRange { .. })));
 }
 

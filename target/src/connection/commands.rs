@@ -8,6 +8,7 @@ use weft_auth::command::AuthCommand;
 use weft_block::batch::Batch;
 use weft_buffer::Bytes;
 use weft_proto::fabrics::command::FabricsCommand;
+use weft_proto::nvme::gather;
 use weft_proto::nvme::sqe::Sqe;
 use weft_proto::nvme::status::Status;
 
@@ -97,9 +98,11 @@ impl<X: Transport> Connection<X> {
             }
             Some(_) => {
                 let received: usize = request.data.iter().map(Bytes::len).sum();
-                let held = match received {
-                    0 => Held::Answer(request.answer_bytes_max),
-                    received => Held::Data(received as u32),
+                // A Gather Read has data in both directions, and holds only the answer.
+                let held = if received == 0 || request.sqe.opcode == gather::OPCODE.0 {
+                    Held::Answer(request.answer_bytes_max)
+                } else {
+                    Held::Data(received as u32)
                 };
                 let is_pair = request.fused_first.is_some();
                 match nvm::start(request, Some(&mut self.tally)) {

@@ -9,6 +9,7 @@ use weft_proto::fabrics::TransportType;
 use weft_proto::nvme::NSID_ALL;
 use weft_proto::nvme::command::Cns;
 use weft_proto::nvme::feature::AsyncEventConfig;
+use weft_proto::nvme::gather;
 use weft_proto::nvme::identify::{
     IDENTIFY_BYTES, IdentifyController, IdentifyControllerNvm, IdentifyNamespace,
     IdentifyNamespaceIndependent, anacap, cmic, cntrltype, ctratt, fill_field, namespace_descriptors,
@@ -50,6 +51,12 @@ impl Controller {
     pub(super) fn volume(&self, nsid: u32) -> Option<Rc<OpenNamespace>> {
         self.namespace(nsid)
             .filter(|open| open.namespace.profile.get() >= Profile::Volume)
+    }
+
+    /// Whether the controller announces Gather Read. The command reads only drives, and needs a capsule for its list.
+    pub(super) fn offers_gather_read(&self) -> bool {
+        matches!(self.transport, Transport::Fabrics(_))
+            && self.subsystem().is_some_and(|subsystem| subsystem.has_drives())
     }
 
     pub(super) fn identify(&self, cns: Cns, csi: u8, nsid: u32) -> Result<Vec<u8>, Status> {
@@ -217,6 +224,9 @@ impl Controller {
             | reservations
             | copy)
             .into();
+        if self.offers_gather_read() {
+            gather::announce(&mut data);
+        }
         // Source ranges of format 0.
         data.cdfs = u16::from(has_volumes).into();
         data.fuses = u16::from(config.fused_per_association || has_drives || has_volumes).into();

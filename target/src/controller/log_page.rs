@@ -2,6 +2,7 @@
 
 use weft_proto::nvme::command::{GetLogPage, LogPageId};
 use weft_proto::nvme::event::AsyncEvent;
+use weft_proto::nvme::gather;
 use weft_proto::nvme::identify::namespace_list;
 use weft_proto::nvme::log::{
     AnaGroupDescriptor, AnaHeader, AnaLog, EFFECT_CONTENT_CHANGE, EFFECT_SUPPORTED, ErrorEntry, LIST_BYTES,
@@ -150,6 +151,7 @@ impl Controller {
             (NvmOpcode::VERIFY, SUPPORTED),
         ];
         io.extend(has_volumes.then_some((NvmOpcode::COPY, WRITES)));
+        io.extend(self.offers_gather_read().then_some((gather::OPCODE, SUPPORTED)));
         if has_drives || has_volumes {
             io.extend([
                 (NvmOpcode::RESERVATION_REGISTER, SUPPORTED),

@@ -9,6 +9,7 @@ use weft_auth::command::{AuthCommand, MESSAGE_BYTES_MAX};
 use weft_buffer::{Bytes, BytesMut};
 use weft_proto::fabrics::command::{Connect, ConnectData, FabricsCommand, fctype};
 use weft_proto::nvme::cqe::Cqe;
+use weft_proto::nvme::gather;
 use weft_proto::nvme::sgl::DataPointer;
 use weft_proto::nvme::sqe::{Fuse, Sqe};
 use weft_proto::nvme::status::Status;
@@ -402,6 +403,12 @@ impl<T, W: Wire> Commands<T, W> {
         let mut asked_for = None;
         let (data, answer_bytes_max) = match direction(sqe) {
             Transfer::None => (Pieces::new(), 0),
+            Transfer::ToHost if sqe.opcode == gather::OPCODE.0 => {
+                let Some(list) = capsule.data else {
+                    return self.refuse(cid, Status::TRANSIENT_TRANSPORT_ERROR);
+                };
+                (Pieces::from_buf([list]), pointer.length())
+            }
             Transfer::ToHost => (Pieces::new(), pointer.length()),
             Transfer::FromHost => {
                 let Some(data) = capsule.data else {

@@ -32,7 +32,7 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::Notify;
 use weft_block::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
-use weft_buffer::Bytes;
+use weft_buffer::{Bytes, List};
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::HostId;
 use weft_proto::nvme::reservation::{PersistChange, RegisterAction, ReservationStatus, ReservationType};
@@ -607,6 +607,11 @@ impl Admission {
         self.submit(Access::Read, |device| device.read(range))
     }
 
+    /// As [`BlockDevice::read_gathered`].
+    pub(crate) fn read_gathered(&self, ranges: &[LbaRange]) -> Io<List<Bytes>> {
+        self.submit(Access::Read, |device| device.read_gathered(ranges))
+    }
+
     /// As [`BlockDevice::write`].
     pub fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
         self.submit(Access::Write, |device| device.write(start, data, durability))
@@ -687,6 +692,10 @@ impl BlockDevice for HostNamespace {
 
     fn read(&self, range: LbaRange) -> Io<Bytes> {
         self.admit().read(range)
+    }
+
+    fn read_gathered(&self, ranges: &[LbaRange]) -> Io<List<Bytes>> {
+        self.admit().read_gathered(ranges)
     }
 
     fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {

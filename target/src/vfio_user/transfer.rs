@@ -266,6 +266,7 @@ pub(super) fn io_bytes(sqe: &Sqe, info: Option<DeviceInfo>) -> Result<u32, Statu
         NvmCommand::Flush | NvmCommand::WriteZeroes { .. } | NvmCommand::Verify { .. } => 0,
         NvmCommand::DatasetManagement { ranges, .. } => u64::from(ranges) * size_of::<DsmRange>() as u64,
         NvmCommand::Copy { ranges, .. } => u64::from(ranges) * size_of::<CopyRange>() as u64,
+        NvmCommand::GatherRead { .. } => return Err(Status::INVALID_OPCODE.dnr()),
         NvmCommand::Reservation(command) => match command {
             ReservationCommand::Register { .. } => size_of::<RegisterData>() as u64,
             ReservationCommand::Acquire { .. } => size_of::<AcquireData>() as u64,

@@ -4,6 +4,7 @@
 
 mod common;
 mod fencing;
+mod gather;
 mod late;
 mod paused;
 mod rdma;

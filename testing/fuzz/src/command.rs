@@ -10,6 +10,7 @@ use weft_proto::nqn::Nqn;
 use weft_proto::nvme::command::submit;
 use weft_proto::nvme::command::{AdminCommand, Cns, GetLogPage, LogPageId, NvmCommand, ReservationCommand};
 use weft_proto::nvme::feature::FeatureId;
+use weft_proto::nvme::gather;
 use weft_proto::nvme::identify::{IdentifyNamespace, namespaces_of_list, uuid_of_descriptors};
 use weft_proto::nvme::identify::{namespace_descriptors, namespace_list};
 use weft_proto::nvme::log::{AnaGroup, AnaLog, AnaState};
@@ -18,7 +19,7 @@ use weft_proto::nvme::reservation::{
     ReservationType,
 };
 use weft_proto::nvme::sqe::Sqe;
-use weft_proto::units::{BlockCount, Lba};
+use weft_proto::units::{BlockCount, Lba, LbaRange};
 use zerocopy::{FromBytes, IntoBytes};
 
 use crate::input::Input;
@@ -29,13 +30,14 @@ pub fn run(data: &[u8]) {
     let mut input = Input::new(data);
     let kind = input.u8();
     let bytes = input.rest();
-    bounded(16 * bytes.len() + (16 << 10), || match kind % 6 {
+    bounded(16 * bytes.len() + (16 << 10), || match kind % 7 {
         0 => entry(bytes),
         1 => ana_log(bytes),
         2 => reservation_status(bytes),
         3 => namespaces(bytes),
         4 => connect_data(bytes),
-        _ => discovery(bytes),
+        5 => discovery(bytes),
+        _ => gather_list(bytes),
     });
 }
 
@@ -120,7 +122,7 @@ fn nvm(nsid: u32, command: NvmCommand) -> Option<Sqe> {
         NvmCommand::Verify { range } => submit::verify(nsid, range.start, range.count),
         NvmCommand::Copy { destination, ranges } => submit::copy(nsid, destination, ranges),
         NvmCommand::Reservation(command) => return reservation(nsid, command),
-        NvmCommand::DatasetManagement { .. } => return None,
+        NvmCommand::DatasetManagement { .. } | NvmCommand::GatherRead { .. } => return None,
     })
 }
 
@@ -196,6 +198,22 @@ fn discovery(bytes: &[u8]) {
     }
 }
 
+/// Byte 0 is the 0-based number of extents, and the list follows.
+fn gather_list(bytes: &[u8]) {
+    let Some((count_z, list)) = bytes.split_first() else {
+        return;
+    };
+    let count = u16::from(*count_z) + 1;
+    if let Ok(extents) = gather::decode(list, count) {
+        let (sqe, again) = gather::encode(1, &extents).expect("a decoded list can be encoded");
+        assert_eq!(
+            NvmCommand::parse(&sqe),
+            Ok(NvmCommand::GatherRead { extents: count })
+        );
+        assert_eq!(&again[..], list);
+    }
+}
+
 /// Every command that the host's side can ask for, and one of each structure.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
@@ -252,6 +270,13 @@ pub fn seeds() -> Vec<Vec<u8>> {
     ));
     let address = ([127, 0, 0, 1], 4420).into();
     seeds.push(seed(5, DiscoveryEntry::tcp(&nqn, address, 1).as_bytes()));
+    let extent = LbaRange {
+        start: Lba(8),
+        count: 2,
+    };
+    let (sqe, list) = gather::encode(1, &[extent; 2]).expect("two extents");
+    seeds.push(seed(0, sqe.as_bytes()));
+    seeds.push(seed(6, &[&[1], &list[..]].concat()));
     seeds
 }
 
