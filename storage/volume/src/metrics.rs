@@ -17,7 +17,7 @@ weft_proto::metrics! {
         "Bytes that volume engines sent to drives, by kind: user (first write of host data), copy \
          (compaction, repair and re-appends), parity, header (shard headers) or map (page map).";
     DRIVE_READS = "weft_volume_drive_reads_total", Counter, "commands", [],
-        "Read commands that volume engines sent to drives.";
+        "Reads that volume engines sent to drives. A read of several extents counts once.";
     MAP_READS = "weft_volume_map_reads_total", Counter, "blocks", [],
         "Blocks of page maps that were read one at a time, mostly because a host's read missed the cache.";
     STRIPES = "weft_volume_stripes_total", Counter, "stripes", ["w", "d"],

@@ -4,6 +4,7 @@ mod aged;
 mod compression;
 mod dedup;
 mod degraded;
+mod gather;
 mod group_commit;
 mod lifecycle;
 mod lookahead;

@@ -1,7 +1,7 @@
 //! Copies live blocks: reads a batch in the order of the drives, and writes it in the order of its LBAs while the next one
 //! is read.
 //!
-//! A block that a coalesced read does not return intact is read again on its own, and reconstructed if necessary.
+//! A block that a gathered read does not return intact is read again on its own, and reconstructed if necessary.
 
 use std::cmp::Reverse;
 use std::rc::Rc;

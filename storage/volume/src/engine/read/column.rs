@@ -2,8 +2,9 @@
 
 use std::rc::Rc;
 
-use weft_block::{BlockError, Device};
+use weft_block::{BlockError, Device, Io};
 use weft_buffer::{Bytes, BytesMut};
+use weft_proto::id::DriveId;
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
 use crate::band::BandState;
@@ -88,17 +89,9 @@ pub(crate) async fn read_rows(
         }
         return Some(Ok(bytes.freeze()));
     }
-    core.counters.drive_reads.add(1);
-    let is_sampled = core.counters.drive_reads.get().is_multiple_of(READS_PER_SAMPLE);
-    let started = is_sampled.then(|| core.deps.env.recent());
-    let limit = health::stall_limit(core.settings.read_stall, band.has_hdd.get());
-    let completion = with_stall_timeout(&*core.deps.env, limit, device.read(range)).await;
-    if let (Some(started), Some(Ok(_))) = (started, &completion) {
-        health::sample_read(core, chunk.drive, started, core.deps.env.recent());
-    }
-    match completion {
+    match timed_read(core, chunk.drive, band.has_hdd.get(), || device.read(range)).await {
         Some(Ok(bytes)) if bytes.len() == count as usize * BLOCK_BYTES => Some(Ok(bytes)),
-        Some(Ok(_)) => None,
+        Some(Ok(_)) | None => None,
         Some(Err(error)) => {
             if !core.is_stopped() {
                 health::handle_drive_error(core, chunk.drive, &error);
@@ -110,11 +103,27 @@ pub(crate) async fn read_rows(
             }
             Some(Err(error))
         }
-        None => {
-            health::mark_suspect(core, chunk.drive);
-            None
-        }
     }
+}
+
+/// Runs the read that `start` submits to `drive`. Returns `None`, and suspects the drive, if the read times out.
+pub(super) async fn timed_read<T>(
+    core: &Rc<Core>,
+    drive: DriveId,
+    is_hdd: bool,
+    start: impl FnOnce() -> Io<T>,
+) -> Option<Result<T, BlockError>> {
+    core.counters.drive_reads.add(1);
+    let is_sampled = core.counters.drive_reads.get().is_multiple_of(READS_PER_SAMPLE);
+    let started = is_sampled.then(|| core.deps.env.recent());
+    let limit = health::stall_limit(core.settings.read_stall, is_hdd);
+    let completion = with_stall_timeout(&*core.deps.env, limit, start()).await;
+    match (&completion, started) {
+        (Some(Ok(_)), Some(started)) => health::sample_read(core, drive, started, core.deps.env.recent()),
+        (None, _) => health::mark_suspect(core, drive),
+        _ => {}
+    }
+    completion
 }
 
 /// Returns the device and LBA range of rows of a column, or `None` if its drive is out of service.

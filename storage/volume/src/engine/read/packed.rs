@@ -10,6 +10,7 @@ use weft_proto::units::{BLOCK_BYTES, Lba};
 use super::column::{Column, read_column};
 use super::range::{Stored, matches_checksum, recover_block, reread_block};
 use super::reconstruct::compute_rows;
+use super::scattered::{self, Rows};
 use super::{cached, decoding, refresh_bands_soon};
 use crate::engine::shared::Core;
 use crate::entry::MapEntry;
@@ -32,9 +33,19 @@ pub(super) async fn read_packed(
         (one.band, one.column, one.shape()) == (next.band, next.column, next.shape())
             && next.row <= one.row + one.packing.rows()
     });
-    let reads = groups.map(|group| {
-        let (core, group) = (Rc::clone(core), group.iter().copied().collect::<List<_>>());
-        PooledFuture::new(async move { read_neighbours(&core, &group).await })
+    let groups: List<&[(Lba, MapEntry)]> = groups.collect();
+    let spans = groups.iter().map(|group| rows_of(group));
+    let gathered = if scattered::is_worth_gathering(spans.clone()) {
+        Box::pin(scattered::gather_for_host(core, spans)).await
+    } else {
+        List::new()
+    };
+    let mut gathered = gathered.into_iter();
+    let reads = groups.into_iter().map(|group| {
+        let core = Rc::clone(core);
+        let group = List::from(group);
+        let rows = gathered.next().flatten();
+        PooledFuture::new(async move { read_neighbours(&core, &group, rows).await })
     });
     let read = all(reads.collect::<Vec<_>>().into_iter()).await;
     let mut verified: List<decoding::Verified> = mappings.iter().map(|_| None).collect();
@@ -58,13 +69,31 @@ pub(super) async fn read_packed(
     Ok(bytes.freeze())
 }
 
-/// Reads and verifies blocks of one column, which are in the order in which they are stored.
+/// Returns the rows that hold `blocks`, which are in the order in which one column stores them.
+fn rows_of(blocks: &[(Lba, MapEntry)]) -> Rows {
+    let first = blocks[0];
+    let (_, last) = blocks[blocks.len() - 1];
+    Rows {
+        first,
+        count: last.row + last.packing.rows() - first.1.row,
+    }
+}
+
+/// Reads and verifies blocks of one column, which are in the order in which they are stored. `gathered` has their rows, if
+/// those rows have been read already.
 async fn read_neighbours(
     core: &Rc<Core>,
     blocks: &[(Lba, MapEntry)],
+    gathered: Option<Bytes>,
 ) -> Result<List<(Lba, Stored)>, VolumeError> {
-    let (first, last) = (blocks[0].1, blocks[blocks.len() - 1].1);
-    let (rows, is_computed) = read_span(core, blocks, last.row + last.packing.rows() - first.row).await;
+    let Rows {
+        first: (_, first),
+        count,
+    } = rows_of(blocks);
+    let (rows, is_computed) = match gathered {
+        Some(rows) => (Column::Read(rows), false),
+        None => read_span(core, blocks, count).await,
+    };
     let mut found = List::with_capacity(blocks.len());
     for &(lba, entry) in blocks {
         let intact = match &rows {

@@ -20,6 +20,7 @@ use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 use super::column::{Column, read_column, read_stored};
 use super::packed::read_packed;
 use super::reconstruct::{reconstruct, reconstruct_rows};
+use super::scattered::{self, Rows};
 use super::{cached, decoding, references, refresh_bands, refresh_bands_soon};
 use crate::engine::shared::{Core, State, ZERO_BLOCK};
 use crate::engine::{base, compaction, lease};
@@ -43,6 +44,19 @@ struct Extent {
 impl Extent {
     fn blocks(&self) -> impl Iterator<Item = (Lba, MapEntry)> {
         (self.lba.0..).map(Lba).zip(self.entries.iter().copied())
+    }
+
+    fn rows(&self) -> Rows {
+        Rows {
+            first: (self.lba, self.entries[0]),
+            count: self.entries.len() as u32,
+        }
+    }
+
+    /// Whether every block of `stored` matches its checksum.
+    fn is_whole(&self, core: &Core, stored: &[u8]) -> bool {
+        let mut blocks = self.blocks().zip(stored.chunks_exact(BLOCK_BYTES));
+        blocks.all(|((lba, entry), block)| matches_checksum(core, lba, entry, block))
     }
 
     /// Returns the contents of the extent's blocks, decrypting `stored` if necessary. Map blocks are not encrypted.
@@ -136,7 +150,11 @@ pub(super) async fn read_own(
     {
         return read_extent(core, only).await;
     }
-    let read = read_extents(core, extents).await;
+    let read = if scattered::is_worth_gathering(extents.iter().map(Extent::rows)) {
+        PooledFuture::new(gather_extents(Rc::clone(core), extents)).await
+    } else {
+        read_extents(core, extents).await
+    };
     let mut bytes = AlignedBuf::new(mappings.len() * BLOCK_BYTES);
     let mut filled = 0;
     for (lba, extent) in read {
@@ -156,6 +174,25 @@ async fn read_extents(core: &Rc<Core>, extents: List<Extent>) -> List<(Lba, Resu
         PooledFuture::new(async move { (extent.lba, read_extent(&core, &extent).await) })
     });
     all(reads).await
+}
+
+/// Like [`read_extents`], with few commands for many short extents.
+async fn gather_extents(core: Rc<Core>, extents: List<Extent>) -> List<(Lba, Result<Bytes, VolumeError>)> {
+    let core = &core;
+    let gathered = scattered::gather_for_host(core, extents.iter().map(Extent::rows)).await;
+    let mut read = List::with_capacity(extents.len());
+    let mut missing = List::new();
+    for (extent, stored) in extents.into_iter().zip(gathered) {
+        match stored.filter(|stored| extent.is_whole(core, stored)) {
+            Some(stored) => read.push((extent.lba, Ok(extent.reveal(core, stored)))),
+            None => missing.push(extent),
+        }
+    }
+    if !missing.is_empty() {
+        read.extend(read_extents(core, missing).await);
+        read.sort_unstable_by_key(|(lba, _)| *lba);
+    }
+    read
 }
 
 /// Returns the error for a block that the map records as lost.
@@ -212,10 +249,7 @@ where
 async fn read_extent(core: &Rc<Core>, extent: &Extent) -> Result<Bytes, VolumeError> {
     let first = extent.entries[0];
     let count = extent.entries.len() as u32;
-    let is_whole = |bytes: &Bytes| {
-        let mut blocks = extent.blocks().zip(bytes.chunks_exact(BLOCK_BYTES));
-        blocks.all(|((lba, entry), block)| matches_checksum(core, lba, entry, block))
-    };
+    let is_whole = |bytes: &Bytes| extent.is_whole(core, bytes);
     let read = match core.band(first.band) {
         Some(band) => {
             if let Some(cache) = cached::cache_for(core, &band, extent.lba)

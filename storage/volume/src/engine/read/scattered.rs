@@ -1,95 +1,188 @@
-//! Reads scattered blocks for background work, coalescing neighbours on a drive into one command.
+//! Reads scattered rows with one command for many rows of a drive.
 //!
-//! A command costs initiator and target more than a few unneeded blocks between two needed ones.
+//! These reads only save commands. Whatever they do not return, the caller reads on its own, and only that read counts an
+//! error against a drive, reconstructs or repairs.
 
 use std::rc::Rc;
 
-use futures_util::future::join_all;
-use weft_buffer::Bytes;
-use weft_proto::id::BandId;
-use weft_proto::units::Lba;
+use weft_block::Device;
+use weft_block::gather::{Limits, Spans};
+use weft_buffer::{Bytes, List, PooledFuture};
+use weft_proto::id::DriveId;
+use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
-use super::column::read_rows;
+use super::cached;
+use super::column::timed_read;
+use crate::band::BandState;
+use crate::engine::health;
 use crate::engine::shared::Core;
 use crate::entry::MapEntry;
 use crate::format::checksum::block_crc;
+use crate::sync::all;
 
-/// Largest gap between two needed rows that one read spans. Copying the gap costs less than another command.
-const GAP_ROWS_MAX: u32 = 6;
+/// The most bytes in one command, so that another host read does not wait long behind the command.
+const COMMAND_BYTES_MAX: u32 = 256 << 10;
 
-/// Rows per read. A host read does not wait long behind it.
-const READ_ROWS_MAX: u32 = 64;
+/// A host's read is gathered if it has at least `EXTENTS_MIN` extents, with fewer than `EXTENT_ROWS_MAX` rows on average.
+/// Fewer extents hardly share a drive, and longer extents are worth a command each.
+const EXTENTS_MIN: usize = 8;
+const EXTENT_ROWS_MAX: usize = 8;
+
+/// Consecutive rows of one column.
+#[derive(Clone, Copy)]
+pub(super) struct Rows {
+    /// The block in the first row.
+    pub(super) first: (Lba, MapEntry),
+    pub(super) count: u32,
+}
+
+/// The location of [`Rows`] on a drive.
+#[derive(Clone)]
+struct Located {
+    drive: DriveId,
+    byte_offset: u64,
+    count: u32,
+    /// The index of the rows in the request.
+    index: usize,
+    band: Rc<BandState>,
+}
 
 /// Returns the stored bytes of each of `blocks`, or `None` where the read or the checksum fails.
 pub(crate) async fn read_scattered(core: &Rc<Core>, blocks: &[(Lba, MapEntry)]) -> Vec<Option<Bytes>> {
-    let mut order: Vec<usize> = (0..blocks.len()).collect();
-    order.sort_unstable_by_key(|index| (location(&blocks[*index].1), blocks[*index].1.packing.offset));
-    let reads: Vec<_> = coalesce(&order, |index| location(&blocks[index].1))
-        .map(|neighbours| read_neighbours(core, blocks, neighbours))
+    let wanted = blocks.iter().map(|block| Rows {
+        first: *block,
+        count: block.1.packing.rows(),
+    });
+    let read = gather(core, wanted, |_, _, _| true).await;
+    let verify = |((lba, entry), rows): (&(Lba, MapEntry), Option<Bytes>)| {
+        let stored = entry.stored_in(&rows?, entry.row);
+        (block_crc(core.volume, *lba, entry.sequence, &stored) == entry.crc).then_some(stored)
+    };
+    blocks.iter().zip(read).map(verify).collect()
+}
+
+/// Whether a host's read of these extents is worth [`gather_for_host`].
+pub(super) fn is_worth_gathering(extents: impl ExactSizeIterator<Item = Rows>) -> bool {
+    let count = extents.len();
+    count >= EXTENTS_MIN && extents.map(|rows| rows.count as usize).sum::<usize>() < count * EXTENT_ROWS_MAX
+}
+
+/// Returns the unverified contents of each of `extents`, or `None` for an extent that the caller has to read. Extents that
+/// go through the read cache or lie on a slow drive are left to the caller.
+pub(super) async fn gather_for_host(
+    core: &Rc<Core>,
+    extents: impl ExactSizeIterator<Item = Rows>,
+) -> List<Option<Bytes>> {
+    gather(core, extents, |lba, band, drive| {
+        cached::cache_for(core, band, lba).is_none() && !core.health.slow.reads_slowly(drive)
+    })
+    .await
+}
+
+/// Reads those of `wanted` for which `is_gathered` holds.
+async fn gather(
+    core: &Rc<Core>,
+    wanted: impl ExactSizeIterator<Item = Rows>,
+    is_gathered: impl Fn(Lba, &BandState, DriveId) -> bool,
+) -> List<Option<Bytes>> {
+    let mut found: List<Option<Bytes>> = (0..wanted.len()).map(|_| None).collect();
+    let locate = |(index, rows): (usize, Rows)| {
+        let (lba, entry) = rows.first;
+        let band = core.band(entry.band)?;
+        let chunk = band.chunk(entry.column)?;
+        let is_readable =
+            !band.given_up.get().contains(entry.column) && entry.row.checked_add(rows.count)? <= band.rows;
+        (is_readable && is_gathered(lba, &band, chunk.drive)).then(|| Located {
+            drive: chunk.drive,
+            byte_offset: chunk.row_byte_offset(entry.row),
+            count: rows.count,
+            index,
+            band,
+        })
+    };
+    let mut located: List<Located> = wanted.enumerate().filter_map(locate).collect();
+    let _pins: List<_> = located.iter().map(|rows| Rc::clone(&rows.band.pin)).collect();
+    located.sort_unstable_by_key(|rows| (rows.drive, rows.byte_offset));
+    let by_drive = located.chunk_by(|one, next| one.drive == next.drive);
+    let reads: List<_> = by_drive
+        .map(|rows| PooledFuture::new(read_drive(Rc::clone(core), rows.into())))
         .collect();
-    let mut found = vec![None; blocks.len()];
-    for (index, block) in join_all(reads).await.into_iter().flatten() {
-        found[index] = Some(block);
+    for (index, bytes) in all(reads.into_iter()).await.into_iter().flatten().flatten() {
+        found[index] = Some(bytes);
     }
     found
 }
 
-/// Reads blocks of one chunk with one command. `neighbours` are indexes into `blocks`, in row order. Blocks that fail
-/// their checksum are left out of the result.
-async fn read_neighbours(
-    core: &Rc<Core>,
-    blocks: &[(Lba, MapEntry)],
-    neighbours: &[usize],
-) -> Vec<(usize, Bytes)> {
-    let ends = neighbours.first().zip(neighbours.last());
-    let Some((first, last)) = ends.map(|(first, last)| (blocks[*first].1, blocks[*last].1)) else {
-        return Vec::new();
+/// Reads `rows` of one drive, which are in ascending order. Returns the index and the contents of the rows that were read.
+async fn read_drive(core: Rc<Core>, rows: List<Located>) -> Option<List<(usize, Bytes)>> {
+    let drive = rows.first()?.drive;
+    if core.health.is_suspect(drive) {
+        return None;
+    }
+    let device = core.deps.drives.device(drive)?;
+    let info = device.info();
+    let block_bytes = u64::from(info.block_bytes);
+    let ranges = rows.iter().map(|rows| LbaRange {
+        start: Lba(rows.byte_offset / block_bytes),
+        count: u64::from(rows.count) * BLOCK_BYTES as u64 / block_bytes,
+    });
+    let length = u64::from(info.transfer_bytes_max.min(COMMAND_BYTES_MAX)) / block_bytes;
+    let limits = Limits {
+        gap: 0,
+        gaps: 0,
+        length,
     };
-    let Some(band) = core.band(first.band) else {
-        return Vec::new();
+    let merged = Spans::merge(ranges, limits);
+    let read_command = |spans: &[LbaRange]| {
+        PooledFuture::new(read_spans(
+            Rc::clone(&core),
+            drive,
+            Rc::clone(&device),
+            spans.into(),
+        ))
     };
-    let count = last.row + last.packing.rows() - first.row;
-    let Some(Ok(rows)) = read_rows(core, &band, first.column, first.row, count).await else {
-        return Vec::new();
-    };
-    let stored = neighbours
-        .iter()
-        .map(|&index| (index, blocks[index].1.stored_in(&rows, first.row)));
-    stored
-        .filter(|(index, stored)| {
-            let (lba, entry) = &blocks[*index];
-            block_crc(core.volume, *lba, entry.sequence, stored) == entry.crc
-        })
-        .collect()
+    let commands: List<_> = split_into_commands(&merged.spans, length)
+        .map(read_command)
+        .collect();
+    let spans: List<Option<Bytes>> = all(commands.into_iter()).await.into_iter().flatten().collect();
+    let parts = rows.iter().zip(merged.parts(info.block_bytes));
+    let read =
+        parts.filter_map(|(rows, (span, bytes))| Some((rows.index, spans[span].as_ref()?.slice(bytes))));
+    Some(read.collect())
 }
 
-/// A band and one of its columns.
-type Chunk = (BandId, u8);
-
-/// Returns the chunk and row of a block.
-fn location(entry: &MapEntry) -> (Chunk, u32) {
-    ((entry.band, entry.column), entry.row)
+/// Reads `spans` with one command, and returns the contents of each span.
+async fn read_spans(
+    core: Rc<Core>,
+    drive: DriveId,
+    device: Device,
+    spans: List<LbaRange>,
+) -> List<Option<Bytes>> {
+    let read = timed_read(&core, drive, health::is_hdd(&core, drive), || {
+        device.read_gathered(&spans)
+    })
+    .await;
+    let mut data = read.and_then(Result::ok).unwrap_or_default().into_iter();
+    let block_bytes = u64::from(device.info().block_bytes);
+    let next_if_whole = |span: &LbaRange| {
+        data.next()
+            .filter(|bytes| bytes.len() as u64 == span.count * block_bytes)
+    };
+    spans.iter().map(next_if_whole).collect()
 }
 
-/// Splits `order`, which is sorted by location, into groups that one read covers.
-fn coalesce(order: &[usize], location: impl Fn(usize) -> (Chunk, u32)) -> impl Iterator<Item = &[usize]> {
-    let mut rest = order;
+/// Splits `spans` into groups of at most `blocks_max`. A longer span is a group by itself.
+fn split_into_commands(spans: &[LbaRange], blocks_max: u64) -> impl Iterator<Item = &[LbaRange]> {
+    let mut rest = spans;
     std::iter::from_fn(move || {
-        let (chunk, first) = location(*rest.first()?);
-        let mut last = first;
-        let count = rest
-            .iter()
-            .take_while(|index| {
-                let (its_chunk, row) = location(**index);
-                let near =
-                    its_chunk == chunk && row - last <= 1 + GAP_ROWS_MAX && row - first < READ_ROWS_MAX;
-                last = row;
-                near
-            })
-            .count();
-        let (neighbours, others) = rest.split_at(count);
+        let mut blocks = rest.first()?.count;
+        let fits = |span: &&LbaRange| {
+            blocks += span.count;
+            blocks <= blocks_max
+        };
+        let (command, others) = rest.split_at(1 + rest[1..].iter().take_while(fits).count());
         rest = others;
-        Some(neighbours)
+        Some(command)
     })
 }
 
@@ -98,32 +191,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nearby_rows_of_a_column_are_coalesced() {
-        let locations = [
-            (0, 1),
-            (0, 2),
-            (0, 6),
-            (0, 14),
-            (1, 11),
-            (1, 12),
-            (2, 0),
-            (2, 4),
-            (2, 8),
-        ];
-        let order: Vec<usize> = (0..locations.len()).collect();
-        let reads: Vec<&[usize]> = coalesce(&order, |index| {
-            ((BandId(1), locations[index].0), locations[index].1)
-        })
-        .collect();
-        assert_eq!(reads, [&[0, 1, 2][..], &[3], &[4, 5], &[6, 7, 8]]);
-    }
-
-    #[test]
-    fn a_coalesced_read_is_limited_to_64_rows() {
-        let order: Vec<usize> = (0..144).collect();
-        let reads: Vec<usize> = coalesce(&order, |index| ((BandId(1), 3), 100 + index as u32))
-            .map(<[usize]>::len)
-            .collect();
-        assert_eq!(reads, [64, 64, 16]);
+    fn a_command_has_as_many_spans_as_fit() {
+        let spans = [30, 30, 4, 1, 70, 2].map(|count| LbaRange { start: Lba(0), count });
+        let commands = Vec::from_iter(split_into_commands(&spans, 64).map(<[LbaRange]>::len));
+        assert_eq!(commands, [3, 1, 1, 1]);
     }
 }

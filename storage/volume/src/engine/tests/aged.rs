@@ -40,11 +40,19 @@ impl Fixture {
         self.write_all(&Vec::from_iter(writes));
     }
 
-    /// Reads the first `blocks` in commands of 128 KiB, lets the engine rest, and returns the drive reads for each command.
+    /// Reads the first `blocks` in commands of 128 KiB, lets the engine rest, and returns the reads that the drives
+    /// executed for each command.
     fn read_in_order(&self, blocks: u64) -> u64 {
-        let before = self.engine.stats().drive_reads;
+        let executed = || {
+            self.world
+                .all_drives()
+                .iter()
+                .map(|drive| drive.reads())
+                .sum::<u64>()
+        };
+        let before = executed();
         (0..blocks).step_by(32).for_each(|lba| self.check(lba, 32));
-        let reads = self.engine.stats().drive_reads - before;
+        let reads = executed() - before;
         self.world.run_for(Duration::from_secs(2)).unwrap();
         reads.div_ceil(blocks / 32)
     }
