@@ -17,6 +17,7 @@ use crate::{ClusterState, Refusal, Reply, invalid};
 pub struct Constants {
     /// Bands of its largest chunks that a pool reserves for each volume's own writes. Guessed: two for the live blocks
     /// of bands that were emptied and are not freed yet, one open, and one that was open at a takeover in the meantime.
+    /// From level 8 on, this is only an upper limit.
     pub internal_bands_per_volume: u64,
     /// The capacity divided by this is reserved as well. A merge of all runs rewrites a page map, 11 to 15 bytes for
     /// each block of 4 KiB, before the old one is freed: 1/273 at most. The rest holds the live blocks of the third to

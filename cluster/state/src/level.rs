@@ -260,6 +260,8 @@ features! {
         Shutdown,
         /// Deallocation also covers the space that was freed before deallocation first ran on a drive.
         DeallocationSweep,
+        /// A pool reserves room for the relocations that run at once, and not for each volume.
+        SharedReserve,
     }
 }
 

@@ -32,6 +32,8 @@ pub(crate) struct Budget {
     reserve: Option<Reserve>,
     /// It may use the room for takeovers.
     is_last_resort: bool,
+    /// The free space that a band of more than the smallest chunks has to leave.
+    left_by_large_mib: u64,
     held_mib: u64,
     /// The only chunk size of a zoned pool.
     zoned_size: Option<ChunkSize>,
@@ -48,7 +50,7 @@ impl Budget {
             let mib = u64::from(size.mib());
             *size <= wanted
                 && reserve.affords(mib, self.held_mib)
-                && self.space.free_reach_mib >= reserve.takeover_mib + reserve.band_mib * mib
+                && self.space.free_reach_mib >= self.left_by_large_mib + reserve.band_mib * mib
         };
         let mut sizes = Vec::from_iter(
             [ChunkSize::Mib64, ChunkSize::Mib8]
@@ -99,6 +101,7 @@ impl ClusterState {
                 available_mib,
                 reserve: None,
                 is_last_resort: false,
+                left_by_large_mib: 0,
                 held_mib: 0,
                 zoned_size: None,
             };
@@ -141,11 +144,19 @@ impl ClusterState {
         } else {
             layout.spread.fast_mib
         };
+        // A shared reserve has no room for a large band of every volume, so only relocations get large bands from it.
+        let left_by_large_mib =
+            if purpose == BandPurpose::Internal && self.map.supports(Feature::SharedReserve) {
+                reserve.internal_mib
+            } else {
+                reserve.takeover_mib
+            };
         Budget {
             space,
             available_mib,
             reserve: Some(reserve),
             is_last_resort,
+            left_by_large_mib,
             held_mib,
             zoned_size: self.map.zoned_chunk_size(pool),
         }

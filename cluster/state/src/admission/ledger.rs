@@ -2,12 +2,14 @@
 
 use std::cmp::Reverse;
 
+use weft_proto::band::ChunkSize;
+
 use crate::constants::Constants;
 use crate::map::Pool;
 use crate::reserve::{COMPRESSED_MAP_FACTOR, granted_mib};
 use crate::rule::Limit;
 use crate::sums::VolumeSums;
-use crate::{ClusterMap, ClusterState};
+use crate::{ClusterMap, ClusterState, Feature};
 
 /// Bands of each volume that compaction cannot reclaim: the open one of each stream.
 const OPEN_BANDS: u64 = 2;
@@ -15,6 +17,10 @@ const OPEN_BANDS: u64 = 2;
 const OPEN_DIVISOR: u64 = 20;
 /// The smallest bands that one relocation needs: for its copies, and for its root.
 const RELOCATION_BANDS: u64 = 3;
+/// The bands that a running relocation holds, of its volume's largest chunks: the copies of two victims, which one root frees.
+const RUNNING_BANDS: u64 = 2;
+/// Several relocations run at once in the pool divided by this.
+const RUNNING_DIVISOR: u64 = 100;
 
 /// The space of a pool that holds no host data.
 #[derive(Clone, Copy, Debug)]
@@ -70,7 +76,15 @@ impl Reserve {
         let takeover_mib = (smallest_mib * (constants.takeover_bands_per_volume - 1) + band_mib)
             .min(reach_mib / constants.takeover_max_divisor);
         let least_mib = takeover_mib + maps_mib + (RELOCATION_BANDS * band_mib).max(takeover_mib / 4);
-        let wished_mib = largest_mib * constants.internal_bands_per_volume + maps_mib;
+        let mut wished_mib = largest_mib * constants.internal_bands_per_volume + maps_mib;
+        if map.supports(Feature::SharedReserve) {
+            // No band is larger than it would be if all other volumes had the smallest chunks.
+            let one_band_mib = (largest_mib + band_mib)
+                .saturating_sub(smallest_mib)
+                .min(band_mib * u64::from(ChunkSize::Mib64.mib()));
+            let running_mib = (RUNNING_BANDS * one_band_mib).max(reach_mib / RUNNING_DIVISOR);
+            wished_mib = wished_mib.min(takeover_mib + maps_mib + running_mib);
+        }
         Self {
             band_mib,
             smallest_mib,

@@ -13,7 +13,7 @@ use crate::propose::{BandRequest, propose_bands};
 use crate::report::Reports;
 use crate::tests::{Checked, geometry, new_volume};
 use crate::tiers::{FastPool, TierCommand};
-use crate::{Command, Level};
+use crate::{Command, Level, Reply};
 
 const POOL: PoolId = PoolId(1);
 
@@ -22,11 +22,16 @@ struct Pool(Checked);
 
 impl Pool {
     fn new(volumes: u8, drive_mib: u32) -> Self {
+        Self::with_volumes_of(new_volume("v").size_bytes, volumes, drive_mib)
+    }
+
+    fn with_volumes_of(size_bytes: u64, volumes: u8, drive_mib: u32) -> Self {
         let mut pool = Self(Checked::cluster(3, drive_mib, geometry(2, 1)));
         pool.0.state.map.level = Level::MAX;
         for number in 1..=volumes {
             pool.0.accept(Command::CreateVolume(NewVolume {
                 uuid: [number; 16],
+                size_bytes,
                 ..new_volume(&format!("v{number}"))
             }));
             pool.0.serve(VolumeId(number.into()), 1);
@@ -50,6 +55,16 @@ impl Pool {
     }
 
     fn grant(&mut self, volume: VolumeId, purpose: BandPurpose) -> bool {
+        self.grant_of(ChunkSize::Mib1, volume, purpose).is_some()
+    }
+
+    /// Asks for a band of `chunk_size`, and returns the chunk size that was granted.
+    fn grant_of(
+        &mut self,
+        chunk_size: ChunkSize,
+        volume: VolumeId,
+        purpose: BandPurpose,
+    ) -> Option<ChunkSize> {
         let state = &mut self.0.state;
         let (epoch, request) = (state.map.volumes[&volume].epoch, (1 << 32) + state.next.band);
         let request = BandRequest {
@@ -57,12 +72,16 @@ impl Pool {
             epoch,
             request,
             purpose,
-            chunk_size: ChunkSize::Mib1,
+            chunk_size,
             count: 1,
             patient: false,
             tier: Default::default(),
         };
-        propose_bands(state, &request).is_ok_and(|command| state.apply(command).accepted().is_ok())
+        let command = propose_bands(state, &request).ok()?;
+        match state.apply(command) {
+            Reply::Bands(bands) => Some(bands[0].chunk_size),
+            _ => None,
+        }
     }
 
     /// Publishes a root, by which `percent` of the volume's bands besides that of the root are live.
@@ -120,6 +139,36 @@ fn the_stated_capacity_can_be_written_and_a_full_pool_has_room_for_overwrites_an
         for volume in pool.volumes() {
             assert!(pool.grant(volume, BandPurpose::Internal));
         }
+    }
+}
+
+#[test]
+fn the_reserve_is_for_running_relocations_and_not_for_each_volume() {
+    let reserve_mib = |volumes, level| {
+        // Volumes of 1 GiB have bands of 24 MiB.
+        let mut state = Pool::with_volumes_of(1 << 30, volumes, 100 << 10).0.state;
+        state.map.level = level;
+        state.ledger(&state.map.pools[&POOL]).reserve.internal_mib
+    };
+    let maps_mib = 1920;
+    assert_eq!(reserve_mib(200, Level::SMALL_CLUSTERS), maps_mib + 200 * 4 * 24);
+    assert_eq!(reserve_mib(200, Level::MAX), maps_mib + 201 * 3 + 3072);
+    assert_eq!(reserve_mib(2, Level::MAX), maps_mib + 2 * 4 * 24);
+}
+
+#[test]
+fn roots_of_all_volumes_at_once_leave_room_for_a_relocation_of_the_largest_band() {
+    let mut pool = Pool::with_volumes_of(1 << 30, 20, 8 << 10);
+    for size in [ChunkSize::Mib8, ChunkSize::Mib1] {
+        while pool.grant_of(size, VolumeId(1), BandPurpose::Overdue).is_some() {}
+    }
+    for volume in pool.volumes() {
+        let granted = pool.grant_of(ChunkSize::Mib8, volume, BandPurpose::Internal);
+        assert_eq!(granted, Some(ChunkSize::Mib1));
+    }
+    for _ in 0..2 {
+        let granted = pool.grant_of(ChunkSize::Mib8, VolumeId(1), BandPurpose::Relocation);
+        assert_eq!(granted, Some(ChunkSize::Mib8));
     }
 }
 

@@ -270,6 +270,7 @@ fn each_feature_keeps_its_released_level() {
                 Withdrawals,
                 Shutdown,
                 DeallocationSweep,
+                SharedReserve,
             ],
         ),
     ];

@@ -144,6 +144,14 @@ impl Space {
             .map_or(Admission::Open, |pressure| pressure.admission)
     }
 
+    /// Whether the pool asks its volumes to collect garbage. That begins before the pool is low on space.
+    pub(crate) fn is_collecting(&self) -> bool {
+        self.is_low()
+            || self
+                .pressure()
+                .is_some_and(|pressure| pressure.collect_percent > 0)
+    }
+
     pub(crate) fn is_short(&self) -> bool {
         self.pressure().is_some_and(|pressure| pressure.is_short)
     }

@@ -253,11 +253,6 @@ fn find_garbage(core: &Core) -> Option<Garbage> {
     if is_hidden && may_merge {
         return Some(Garbage::Hidden);
     }
-    let is_asked = core.space.is_low()
-        || core
-            .space
-            .pressure()
-            .is_some_and(|pressure| pressure.collect_percent > 0);
     let pressure = core
         .space
         .pressure()
@@ -272,7 +267,7 @@ fn find_garbage(core: &Core) -> Option<Garbage> {
         GAIN_MIN_WHEN_LOW.max(f64::from(percent) / 100.0)
     } else if garbage > most {
         GAIN_MIN_BACKGROUND
-    } else if is_asked && garbage > core.settings.garbage_max.wanted * capacity {
+    } else if core.space.is_collecting() && garbage > core.settings.garbage_max.wanted * capacity {
         GAIN_MIN_AHEAD
     } else {
         return None;

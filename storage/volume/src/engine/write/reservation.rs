@@ -39,8 +39,8 @@ impl Drop for Reservation<'_> {
     }
 }
 
-/// Gets the bands for `live` copies, if they could otherwise take too much of the pool's reserve: because the pool is low
-/// on space, or because their source frees nothing in it.
+/// Gets the bands for `live` copies, if they could otherwise take too much of the pool's reserve: because the pool asks
+/// its volumes to collect garbage, or because their source frees nothing in it.
 pub(crate) async fn reserve_for_copies(
     core: &Rc<Core>,
     live: u64,
@@ -53,7 +53,7 @@ pub(crate) async fn reserve_for_copies(
     });
     let promised = &head.promised_blocks;
     let (purpose, is_needed) = match route {
-        Route::Compacted => (BandPurpose::Relocation, core.space.is_low()),
+        Route::Compacted => (BandPurpose::Relocation, core.space.is_collecting()),
         Route::Inbound => (BandPurpose::User, head.id.purpose() != BandPurpose::User),
     };
     if live == 0 || !is_needed || core.space.pressure().is_none() {
