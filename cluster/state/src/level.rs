@@ -262,6 +262,8 @@ features! {
         DeallocationSweep,
         /// A pool reserves room for the relocations that run at once, and not for each volume.
         SharedReserve,
+        /// The scan set of a small drive that is nearly full is the whole drive.
+        WholeScanSets,
     }
 }
 

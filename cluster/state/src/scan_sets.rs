@@ -75,6 +75,7 @@ impl ClusterState {
         | ScanSetCommand::Prepare { drive, .. }
         | ScanSetCommand::Confirm { drive, .. }) = *command;
         let (generation, next_band) = (self.generation(), self.next.band);
+        let may_be_whole = self.map.supports(Feature::WholeScanSets);
         let DriveChunks { space, scan, .. } = self.chunks_mut(drive).ok_or(Refusal::NoSuchDrive(drive))?;
         let before = scan.clone();
         let is_due = match (command, &mut *scan) {
@@ -82,7 +83,14 @@ impl ClusterState {
                 let is_first = scan.is_none();
                 let scan = scan.get_or_insert_default();
                 let spare_mib = space.spare_mib((*spare_mib).clamp(1, SPARE_MIB_MAX).max(scan.needed_mib));
-                let area = space.choose_area(spare_mib, &scan.allowed);
+                // A drive that lacks that much free space would need a new set for every few chunks that are freed.
+                let is_whole =
+                    may_be_whole && space.free_mib() < spare_mib && space.capacity_mib() <= SPARE_MIB_MAX;
+                let (area, spare_mib) = if is_whole {
+                    (space.whole_area(), space.capacity_mib())
+                } else {
+                    (space.choose_area(spare_mib, &scan.allowed), spare_mib)
+                };
                 let ranges = space.scanned_with(&area).at_most(RANGES_MAX);
                 scan.prepare(space.mib_of(&area), area, spare_mib, is_first);
                 let set = ScanSet {

@@ -36,8 +36,8 @@ fn confirm(cluster: &mut Checked, number: u64) {
 
 #[test]
 fn every_set_that_the_drive_may_have_holds_every_uncovered_chunk() {
-    for seed in 0..8_u64 {
-        let (mut cluster, volume, root) = serving(if seed % 2 == 0 { 700 } else { 15 << 20 });
+    for seed in 0..12_u64 {
+        let (mut cluster, volume, root) = serving([700, 15 << 20, 200][seed as usize % 3]);
         let mut possible = vec![prepare(&mut cluster)];
         let (mut random, mut grants) = (seed, 0);
         for _ in 0..300 {
@@ -105,6 +105,7 @@ fn the_set_of_a_full_drive_shrinks_when_a_root_covers_its_bands() {
 #[test]
 fn a_filled_drive_gets_a_new_set_as_soon_as_a_chunk_is_freed() {
     let (mut cluster, volume, root) = serving(256);
+    cluster.state.map.level = Feature::ScanSets.level();
     while let Reply::Bands(_) = cluster.grant(volume, BandPurpose::Internal, ChunkSize::Mib8) {}
     prepare(&mut cluster);
     confirm(&mut cluster, 1);
@@ -118,6 +119,30 @@ fn a_filled_drive_gets_a_new_set_as_soon_as_a_chunk_is_freed() {
     assert!(!cluster.state.map.scan_sets_due.contains(&DRIVE));
     let granted = cluster.grant(volume, BandPurpose::Internal, ChunkSize::Mib8);
     assert!(matches!(granted, Reply::Bands(_)), "{granted:?}");
+}
+
+#[test]
+fn a_small_filled_drive_reuses_freed_chunks_without_a_new_set() {
+    for (drive_mib, is_whole) in [(1024, true), (SPARE_MIB_MAX as u32 + 64, false)] {
+        let (mut cluster, volume, root) = serving(drive_mib);
+        for size in [ChunkSize::Mib64, ChunkSize::Mib8] {
+            while let Reply::Bands(_) = cluster.grant(volume, BandPurpose::Internal, size) {}
+        }
+        let mut update = cluster.root(volume, root.id, &[]);
+        let bands = Vec::from_iter(cluster.state.layouts[&volume].bands.keys().copied());
+        update.coverage.bands.extend(bands.iter().map(|band| (*band, 0)));
+        cluster.accept(Command::PublishRoot { update });
+        assert_eq!(
+            prepare(&mut cluster).ranges.mib() == u64::from(drive_mib),
+            is_whole
+        );
+        confirm(&mut cluster, 1);
+        let update = cluster.root(volume, root.id, &bands[1..2]);
+        cluster.accept(Command::PublishRoot { update });
+        let granted = cluster.grant(volume, BandPurpose::Internal, ChunkSize::Mib8);
+        assert_eq!(matches!(granted, Reply::Bands(_)), is_whole, "{granted:?}");
+        assert_eq!(cluster.state.map.scan_sets_due.contains(&DRIVE), !is_whole);
+    }
 }
 
 #[test]

@@ -163,12 +163,19 @@ impl DriveSpace {
         let slabs = mib.div_ceil(self.slab_mib().into()) as usize;
         let first = (self.first_free..self.slab_count()).filter(is_free).take(slabs);
         let left = current.keys().copied().filter(is_free).take(slabs / 2);
-        area.extend(
-            first
-                .chain(left)
-                .map(|index| (index, mask(self.slab_length(index).div_ceil(self.bit_mib()), 0))),
-        );
+        area.extend(first.chain(left).map(|index| self.whole_slab(index)));
         area
+    }
+
+    /// Returns the whole drive as an area, with the chunks that are taken.
+    pub(crate) fn whole_area(&self) -> Area {
+        (0..self.slab_count())
+            .map(|index| self.whole_slab(index))
+            .collect()
+    }
+
+    fn whole_slab(&self, index: u32) -> (u32, u64) {
+        (index, mask(self.slab_length(index).div_ceil(self.bit_mib()), 0))
     }
 
     fn add_chunks(

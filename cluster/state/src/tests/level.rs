@@ -271,6 +271,7 @@ fn each_feature_keeps_its_released_level() {
                 Shutdown,
                 DeallocationSweep,
                 SharedReserve,
+                WholeScanSets,
             ],
         ),
     ];
