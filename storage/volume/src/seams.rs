@@ -66,6 +66,11 @@ pub trait Env {
     fn hand_over(&self, job: Job) {
         job.run();
     }
+    /// Returns the state that the engines of this thread share. By default, each engine is alone.
+    #[doc(hidden)]
+    fn neighbours(&self) -> Rc<crate::neighbours::Neighbours> {
+        Rc::default()
+    }
     /// Runs a task on this thread until it ends.
     fn spawn(&self, task: LocalBoxFuture<'static, ()>);
     /// Returns a random number. Tests seed the generator.

@@ -10,6 +10,7 @@ use rand::{RngCore as _, SeedableRng as _};
 use tokio::time::Instant;
 use weft_block::jobs::{self, Job, Kind};
 use weft_buffer::PooledFuture;
+use weft_volume::neighbours::Neighbours;
 use weft_volume::seams::{Env, Timestamp};
 
 use super::time_slice::TimeSlice;
@@ -21,6 +22,7 @@ pub struct TokioEnv {
     timers: TimerTable,
     slice: Rc<TimeSlice>,
     random: RefCell<SmallRng>,
+    neighbours: Rc<Neighbours>,
 }
 
 impl Default for TokioEnv {
@@ -42,6 +44,7 @@ impl TokioEnv {
             timers: TimerTable::default(),
             slice: Rc::new(TimeSlice::new()),
             random: RefCell::new(SmallRng::from_os_rng()),
+            neighbours: Rc::default(),
         }
     }
 }
@@ -74,6 +77,10 @@ impl Env for TokioEnv {
 
     fn hand_over(&self, job: Job) {
         jobs::hand_over(Kind::Data, job);
+    }
+
+    fn neighbours(&self) -> Rc<Neighbours> {
+        Rc::clone(&self.neighbours)
     }
 
     fn spawn(&self, task: LocalBoxFuture<'static, ()>) {

@@ -1,7 +1,7 @@
 //! The read path.
 //!
-//! [`single_block`], [`range`] and [`packed`] read blocks through the page map, and [`scan`] and [`headers`] find stripes by their headers. Background
-//! work reads through [`scattered`]. All of them address drives through [`mod@column`], and [`mod@reconstruct`] computes blocks from other columns. [`cached`] puts
+//! [`single_block`], [`range`] and [`packed`] read blocks through the page map, and [`scan`] and [`headers`] find stripes by their headers. Many short extents
+//! are read together through [`scattered`]. The others address drives through [`mod@column`], and [`mod@reconstruct`] computes blocks from other columns. [`cached`] puts
 //! the read cache before rotating drives, and [`decoding`] hands computations to other threads. [`references`] reads
 //! shared blocks.
 //! This module completes host reads, and keeps the chunk addresses of the bands current.
@@ -83,7 +83,9 @@ pub(crate) async fn complete_host_read<T>(
 fn count_read(core: &Core, range: LbaRange, arrived: Timestamp, now: Timestamp) {
     let counters = &core.counters;
     counters.user_read_bytes.add(range.count * BLOCK_BYTES as u64);
-    counters.reads.record(now.since(arrived));
+    let latency = now.since(arrived);
+    counters.reads.record(latency);
+    core.neighbours.record_command(latency);
 }
 
 /// Refreshes the chunk addresses in the background, unless a refresh is in flight or ran recently.

@@ -30,6 +30,7 @@ use crate::band::{BandState, Phase};
 use crate::error::VolumeError;
 use crate::map::PageMap;
 use crate::metrics::Counters;
+use crate::neighbours::Neighbours;
 use crate::seams::{DirectoryError, Seams};
 use crate::settings::{Settings, VolumeIdentity};
 use crate::sync::{Changed, Notify, timeout_at};
@@ -92,6 +93,7 @@ pub(crate) struct Core {
     pub(crate) space: Space,
     pub(crate) tiers: Tiers,
     pub(crate) read_cache: Option<Rc<crate::read_cache::ReadCache>>,
+    pub(crate) neighbours: Rc<Neighbours>,
 }
 
 /// A block of zeroes, for padding and for reads of unwritten blocks.
@@ -123,6 +125,7 @@ impl Core {
             space: Space::default(),
             tiers: Tiers::default(),
             read_cache: deps.drives.read_cache(),
+            neighbours: deps.env.neighbours(),
             deps,
             settings,
             identity,

@@ -2,7 +2,8 @@
 //!
 //! While compaction has work, the space that hosts consume is a *debt*, and the space that compaction reclaims pays the debt
 //! off. In a pool that is low on space, the debt delays host stripes, so that hosts slow down to the rate of compaction
-//! instead of stalling at a refused band. Without a debt, compaction pauses between batches while hosts are busy.
+//! instead of stalling at a refused band. Without a debt, compaction pauses between batches while the hosts of any volume
+//! on its thread are busy.
 //!
 //! A fast tier has a separate debt, which destaging pays off. In the capacity tier, destaging then runs up the debt as hosts
 //! otherwise do. So the capacity tier slows destaging, and the fast tier slows hosts.
@@ -45,8 +46,9 @@ const STUCK_AFTER: Duration = Duration::from_secs(1);
 
 /// The ratio of compaction's pause to its working time, while hosts always have a command in flight.
 ///
-/// `PAUSE_FACTOR` keeps compaction out of the hosts' 99th percentile of latency. `PAUSE_FACTOR_WHEN_NEEDED` applies when the
-/// pool is low on space or a rewrite is due.
+/// `PAUSE_FACTOR` keeps compaction out of the hosts' 99th percentile of latency. It also applies in a pool that is low on
+/// space, where the debt makes compaction keep up. `PAUSE_FACTOR_WHEN_NEEDED` applies to a rewrite, and to a fast tier that is
+/// low on space.
 const PAUSE_FACTOR: f64 = 31.0;
 const PAUSE_FACTOR_WHEN_NEEDED: f64 = 3.0;
 
@@ -201,7 +203,7 @@ fn restart(core: &Core, pacing: &Pacing) {
     let now = core.deps.env.now();
     pacing.stop();
     pacing.resumed_at.set(now);
-    pacing.host_sample.set((now, host_time(core)));
+    pacing.host_sample.set((now, core.neighbours.host_time()));
 }
 
 /// Adds a stripe of new data to the debt of `tier`. The stripe takes `blocks` of a band.
@@ -263,15 +265,18 @@ pub(super) async fn after_batch(core: &Core, pace: Pace) {
         ledger.credit(gain, worked);
         pacing.ledger.set(ledger);
     }
-    let (sampled_at, before) = pacing.host_sample.replace((ended, host_time(core)));
+    let (sampled_at, before) = pacing.host_sample.replace((ended, core.neighbours.host_time()));
     let elapsed = ended.since(sampled_at).max(PAUSE_MIN);
-    let host_load = (host_time(core) - before).div_duration_f64(elapsed).min(1.0);
+    let host_load = (core.neighbours.host_time() - before)
+        .div_duration_f64(elapsed)
+        .min(1.0);
     pacing.resumed_at.set(ended);
+    // The relocations of a thread share the time that hosts leave to compaction.
+    let pausing = core.neighbours.pause();
     while core.is_serving() {
         let woken = core.compaction.woken();
-        let pause = worked
-            .mul_f64(host_load * pause_factor(core, tier))
-            .min(PAUSE_MAX);
+        let factor = pause_factor(core, tier) * f64::from(pausing.count());
+        let pause = worked.mul_f64(host_load * factor).min(PAUSE_MAX);
         if core.deps.env.now().since(ended) + PAUSE_MIN > pause {
             break;
         }
@@ -287,15 +292,11 @@ fn pause_factor(core: &Core, tier: Tier) -> f64 {
     let is_urgent = space.is_short() || space.is_wanted() || space.is_stalled();
     if is_behind || is_urgent || core.write.is_host_waiting_for_space() {
         0.0
-    } else if space.is_low() || core.compaction.scans.has_due() {
+    } else if tier == Tier::Fast && space.is_low() || core.compaction.scans.has_due() {
         PAUSE_FACTOR_WHEN_NEEDED
     } else {
         PAUSE_FACTOR
     }
-}
-
-fn host_time(core: &Core) -> Duration {
-    core.counters.reads.sum() + core.counters.writes.sum()
 }
 
 #[cfg(test)]

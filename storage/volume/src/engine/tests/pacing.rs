@@ -118,6 +118,33 @@ fn compaction_gives_way_to_a_host_that_only_reads() {
 }
 
 #[test]
+fn compaction_in_a_low_pool_gives_way_to_the_hosts_of_a_neighbour() {
+    let moved_in_100_ms = |neighbour_is_busy: bool| {
+        let fixture = aged(56);
+        fixture.engine.set_tight(true);
+        fixture.engine.set_pressure(Pressure {
+            collect_percent: 50,
+            ..Pressure::default()
+        });
+        let before = fixture.engine.stats().compacted_blocks;
+        let step = Duration::from_millis(1);
+        for _ in 0..100 {
+            if neighbour_is_busy {
+                fixture.owner.seams.env.neighbours().record_command(step);
+            }
+            fixture.world.run_for(step).unwrap();
+        }
+        fixture.engine.stats().compacted_blocks - before
+    };
+    let alone = moved_in_100_ms(false);
+    let beside_neighbour = moved_in_100_ms(true);
+    assert!(
+        beside_neighbour > 0 && alone > 4 * beside_neighbour,
+        "{alone} blocks alone, {beside_neighbour} beside a neighbour"
+    );
+}
+
+#[test]
 fn narrow_stripes_get_bands_of_their_own_which_a_takeover_replays() {
     let mut fixture = aged(68);
     let core = Rc::clone(&fixture.engine.0);

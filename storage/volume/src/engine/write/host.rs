@@ -39,12 +39,13 @@ fn count_write(core: &Core, user_bytes: u64, arrived: Timestamp, now: Timestamp)
     core.write.group_commit.acknowledged();
     let counters = &core.counters;
     counters.user_bytes.add(user_bytes);
-    let latencies = if user_bytes > 0 {
-        &counters.writes
+    let latency = now.since(arrived);
+    if user_bytes > 0 {
+        counters.writes.record(latency);
+        core.neighbours.record_command(latency);
     } else {
-        &counters.zeroes
-    };
-    latencies.record(now.since(arrived));
+        counters.zeroes.record(latency);
+    }
 }
 
 /// Queues the parts of one host command, which carries `user_bytes` of data. Sequences are assigned here, so

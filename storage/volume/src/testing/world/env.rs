@@ -12,6 +12,7 @@ use weft_buffer::PooledFuture;
 use weft_proto::id::IncarnationId;
 
 use super::World;
+use crate::neighbours::Neighbours;
 use crate::seams::{Env, Timestamp};
 use crate::testing::answer::{Answer, answer};
 use crate::testing::rng::Rng;
@@ -39,9 +40,14 @@ impl World {
 pub struct SimEnv {
     pub(super) world: Weak<World>,
     pub(super) incarnation: IncarnationId,
+    pub(super) neighbours: Rc<Neighbours>,
 }
 
 impl Env for SimEnv {
+    fn neighbours(&self) -> Rc<Neighbours> {
+        Rc::clone(&self.neighbours)
+    }
+
     fn now(&self) -> Timestamp {
         self.world.upgrade().map_or(Timestamp(0), |world| {
             let core = world.core.borrow();
