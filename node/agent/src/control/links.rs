@@ -9,7 +9,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use weft_proto::id::{IncarnationId, NodeId};
 use weft_state::fitness::{Link, LinkFault, Port, Symptom};
-use weft_state::map::Node;
+use weft_state::map::{DriveHome, Node};
+use weft_state::report::AgentReport;
 use weft_state::{ClusterMap, Feature};
 use weft_transport::probe;
 
@@ -17,6 +18,9 @@ use weft_transport::probe;
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Each step of a probe may take so much longer than the node timeout: TCP repeats a lost SYN after a second.
 const RETRANSMISSION: Duration = Duration::from_secs(1);
+/// A healthy link to a node with drives is probed in one of so many rounds. The lease checks notice first when such a link
+/// fails.
+const HEALTHY_ROUNDS: u64 = 5;
 /// An agent probes so many of the nodes that follow its own, so the work does not grow with the cluster.
 const PEERS_MAX: usize = 8;
 
@@ -24,24 +28,35 @@ const PEERS_MAX: usize = 8;
 #[derive(Default)]
 pub(super) struct Prober {
     last: BTreeMap<NodeId, (Option<IncarnationId>, Vec<LinkFault>)>,
+    round: u64,
 }
 
 impl Prober {
-    /// Runs one round of probes from the node `own`.
-    pub(super) async fn probe(&mut self, map: &ClusterMap, own: NodeId) -> BTreeMap<NodeId, Link> {
+    /// Runs one round of probes from the node `own`, whose latest report is `report`.
+    pub(super) async fn probe(
+        &mut self,
+        map: &ClusterMap,
+        own: NodeId,
+        report: &AgentReport,
+    ) -> BTreeMap<NodeId, Link> {
         let Some(own) = map.nodes.get(&own).filter(|_| map.supports(Feature::Fitness)) else {
             return BTreeMap::new();
         };
         let limit = map.policy.node_timeout() + RETRANSMISSION;
         let peers = map.nodes.range(own.id..).skip(1).chain(map.nodes.range(..own.id));
         let peers: Vec<&Node> = peers.take(PEERS_MAX).map(|(_, peer)| peer).collect();
-        let found = join_all(
-            peers
-                .iter()
-                .map(|peer| probe_node(own, peer, limit))
-                .collect::<Vec<_>>(),
-        )
-        .await;
+        self.round += 1;
+        let probes = peers.iter().map(|peer| {
+            let is_due = !drives_answer(map, report, peer.id) || self.is_due(peer.id, peer.incarnation);
+            async move {
+                if is_due {
+                    probe_node(own, peer, limit).await
+                } else {
+                    Vec::new()
+                }
+            }
+        });
+        let found = join_all(Vec::from_iter(probes)).await;
         let last = std::mem::take(&mut self.last);
         let mut links = BTreeMap::new();
         for (peer, mut faults) in peers.into_iter().zip(found) {
@@ -57,6 +72,26 @@ impl Prober {
         }
         links
     }
+
+    /// Whether this round probes a `peer` whose drives answer: the peer is new or had a fault, or its turn has come.
+    fn is_due(&self, peer: NodeId, incarnation: Option<IncarnationId>) -> bool {
+        let last = self.last.get(&peer);
+        let was_healthy = last.is_some_and(|(then, faults)| *then == incarnation && faults.is_empty());
+        !was_healthy || self.round.is_multiple_of(HEALTHY_ROUNDS)
+    }
+}
+
+/// Whether the agent of `report` checks its registration on drives of `peer`, and all these drives answer.
+fn drives_answer(map: &ClusterMap, report: &AgentReport, peer: NodeId) -> bool {
+    let drives = map
+        .drives
+        .values()
+        .filter(|drive| drive.home == DriveHome::Node(peer));
+    let mut checked = drives
+        .filter(|drive| drive.is_registered(report.incarnation))
+        .peekable();
+    checked.peek().is_some()
+        && checked.all(|drive| map.in_service(drive) && !report.drives.unreachable.contains(&drive.id))
 }
 
 /// Whether a fault that was found during the incarnation `then` says something about `peer` now.
@@ -154,6 +189,30 @@ mod tests {
             }
         });
         diagnose(&address, Duration::from_secs(2)).await
+    }
+
+    #[test]
+    fn only_a_healthy_link_to_the_same_incarnation_skips_rounds() {
+        let fault = LinkFault {
+            port: Port::Control,
+            address: "127.0.0.1:1".into(),
+            symptom: Symptom::Refused,
+        };
+        let known = Some(IncarnationId(7));
+        let mut prober = Prober::default();
+        prober.last.insert(NodeId(1), (known, Vec::new()));
+        prober.last.insert(NodeId(2), (known, vec![fault]));
+        prober
+            .last
+            .insert(NodeId(3), (Some(IncarnationId(6)), Vec::new()));
+        let mut probes = [0; 4];
+        for _ in 0..2 * HEALTHY_ROUNDS {
+            prober.round += 1;
+            for (node, count) in (1..).zip(&mut probes) {
+                *count += u64::from(prober.is_due(NodeId(node), known));
+            }
+        }
+        assert_eq!(probes, [2, 10, 10, 10]);
     }
 
     #[tokio::test]

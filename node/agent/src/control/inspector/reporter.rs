@@ -173,7 +173,7 @@ impl Inspector {
             let Some(sample) = self.control().current_sample() else {
                 continue;
             };
-            let probed = prober.probe(&sample.map, sample.node).await;
+            let probed = prober.probe(&sample.map, sample.node, &sample.report).await;
             self.control().links = (
                 probed,
                 Arc::new(ClusterMap {
