@@ -79,8 +79,8 @@ fn rows_of(blocks: &[(Lba, MapEntry)]) -> Rows {
     }
 }
 
-/// Reads and verifies blocks of one column, which are in the order in which they are stored. `gathered` has their rows, if
-/// those rows have been read already.
+/// Reads and verifies `blocks`, which lie in one column and are sorted by position. `gathered` has the rows of `blocks`, if a
+/// gathered read has returned the rows.
 async fn read_neighbours(
     core: &Rc<Core>,
     blocks: &[(Lba, MapEntry)],

@@ -39,8 +39,8 @@ impl Drop for Reservation<'_> {
     }
 }
 
-/// Gets the bands for `live` copies, if they could otherwise take too much of the pool's reserve: because the pool asks
-/// its volumes to collect garbage, or because their source frees nothing in it.
+/// Gets the bands for `live` copies in advance, if the copies could otherwise take too much of the pool's reserve. That
+/// risk exists while the pool collects garbage, and when the source of the copies frees no space in the pool.
 pub(crate) async fn reserve_for_copies(
     core: &Rc<Core>,
     live: u64,
