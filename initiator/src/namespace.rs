@@ -19,7 +19,7 @@ use std::time::Instant;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use weft_block::batch::recent;
-use weft_block::gather::read_plainly;
+use weft_block::gather::{Gaps, read_plainly};
 use weft_block::{BlockDevice, DeviceInfo, Durability, Extended, Io, Response};
 use weft_buffer::{Bytes, BytesMut, List};
 use weft_proto::nvme::command::{DSM_RANGES_MAX, DsmRange, submit};
@@ -147,7 +147,7 @@ impl Namespace {
 
     /// Starts one Gather Read for `ranges`. Returns `None` if the controller lacks the command, if the ranges exceed its
     /// limits, or if a plain read is enough.
-    fn start_gather_read(&self, ranges: &[LbaRange]) -> Option<Io<List<Bytes>>> {
+    fn start_gather_read(&self, ranges: &[LbaRange], gaps: Gaps) -> Option<Io<List<Bytes>>> {
         let limits = self.controller.info();
         if !limits.gather_read || ranges.len() < 2 {
             return None;
@@ -159,7 +159,7 @@ impl Namespace {
             .collect::<Option<_>>()?;
         let bytes = u32::try_from(lengths.iter().sum::<usize>()).ok();
         let bytes = bytes.filter(|bytes| *bytes <= limits.transfer_bytes_max)?;
-        let (sqe, list) = gather::encode(self.nsid, ranges)?;
+        let (sqe, list) = gather::encode(self.nsid, ranges, gaps)?;
         let payload = Payload::Gathered { list, bytes };
         let started = self.start(Op::Read, Effect::None, ranges[0], sqe, payload);
         Some(Io::running(async move {
@@ -262,9 +262,9 @@ impl BlockDevice for Namespace {
         })
     }
 
-    fn read_gathered(&self, ranges: &[LbaRange]) -> Io<List<Bytes>> {
-        self.start_gather_read(ranges)
-            .unwrap_or_else(|| read_plainly(self, ranges))
+    fn read_gathered(&self, ranges: &[LbaRange], gaps: Gaps) -> Io<List<Bytes>> {
+        self.start_gather_read(ranges, gaps)
+            .unwrap_or_else(|| read_plainly(self, ranges, gaps))
     }
 
     fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {

@@ -14,6 +14,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
+use weft_block::gather::Gaps;
 use weft_block::{BlockDevice, BlockError, DeviceInfo, Durability, Io};
 use weft_buffer::{Bytes, List};
 use weft_proto::nvme::reservation::{PersistChange, RegisterAction, ReservationStatus, ReservationType};
@@ -207,9 +208,9 @@ impl BlockDevice for RemoteDrive {
         self.start(move |namespace| namespace.read(range))
     }
 
-    fn read_gathered(&self, ranges: &[LbaRange]) -> Io<List<Bytes>> {
+    fn read_gathered(&self, ranges: &[LbaRange], gaps: Gaps) -> Io<List<Bytes>> {
         let ranges = List::from(ranges);
-        self.start(move |namespace| namespace.read_gathered(&ranges))
+        self.start(move |namespace| namespace.read_gathered(&ranges, gaps))
     }
 
     fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {

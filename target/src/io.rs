@@ -15,7 +15,7 @@ use weft_block::batch::recent;
 use weft_block::{BlockError, DeviceInfo, Durability, Io};
 use weft_buffer::{Bytes, BytesMut, List};
 use weft_proto::nvme::command::{BlockRange, DsmRange, NvmCommand};
-use weft_proto::nvme::gather::decode as decode_extents;
+use weft_proto::nvme::gather::{Gaps, decode as decode_extents};
 use weft_proto::nvme::log::AnaState;
 use weft_proto::nvme::status::Status;
 use weft_proto::units::{Lba, LbaRange};
@@ -116,7 +116,7 @@ pub(crate) fn start(mut request: IoRequest, tally: Option<&mut Tally>) -> Execut
     // The list of a Gather Read is no payload.
     let received = if op == Op::Read { 0 } else { total(&request.data) };
     let submitted = match command {
-        Ok(NvmCommand::GatherRead { extents }) => start_gather_read(&request, extents),
+        Ok(NvmCommand::GatherRead { extents, gaps }) => start_gather_read(&request, extents, gaps),
         Ok(NvmCommand::Read { range }) => start_read(&request, range),
         Ok(NvmCommand::Write { range, fua }) => start_write(&request, range, durability(fua)),
         Ok(command) => {
@@ -213,7 +213,7 @@ fn start_long_read(access: CommandDevice<'_>, range: LbaRange) -> DeviceIo {
 }
 
 /// Starts a Gather Read of `count` extents. The limits of a Read apply to the sum of the extents.
-fn start_gather_read(request: &IoRequest, count: u16) -> Result<DeviceIo, Status> {
+fn start_gather_read(request: &IoRequest, count: u16, gaps: Gaps) -> Result<DeviceIo, Status> {
     let access = admitted(request)?;
     let drive = access.drive().ok_or(Status::INVALID_OPCODE.dnr())?;
     let info = access.open.info();
@@ -227,7 +227,7 @@ fn start_gather_read(request: &IoRequest, count: u16) -> Result<DeviceIo, Status
     }
     access.open.namespace.health.reads.add(bytes);
     let ranges = List::from_iter(extents.into_iter().flat_map(|extent| parts(extent, &info)));
-    let read = drive.read_gathered(&ranges);
+    let read = drive.read_gathered(&ranges, gaps);
     // One buffer frees the gaps that were read along with the extents.
     Ok(DeviceIo::Read(Io::running(
         async move { Ok(gather(&read.await?)) },

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use weft_block::gather::Gaps;
 use weft_block::memory::MemoryDrive;
 use weft_block::{BlockError, Device, Durability};
 use weft_initiator::{ConnectOptions, Controller};
@@ -23,7 +24,10 @@ pub async fn commands_for_scattered_blocks(options: ConnectOptions) -> usize {
         device.write(Lba(*lba), &data, Durability::Cached).await.unwrap();
     }
     let before = controller.outstanding();
-    let read = device.read_gathered(&Vec::from_iter(lbas.iter().map(|lba| range(*lba, 1))));
+    let read = device.read_gathered(
+        &Vec::from_iter(lbas.iter().map(|lba| range(*lba, 1))),
+        Gaps::Skipped,
+    );
     let commands = controller.outstanding() - before;
     let expected = Vec::from_iter(lbas.iter().map(|lba| pattern(*lba, block_bytes)));
     assert!(read.await.unwrap()[..] == expected);
@@ -82,7 +86,7 @@ fn a_reservation_of_another_host_refuses_the_command() {
             .await
             .unwrap();
         let ranges = [range(0, 1), range(100, 2)];
-        device.read_gathered(&ranges).await.unwrap();
+        device.read_gathered(&ranges, Gaps::Skipped).await.unwrap();
         let registered =
             holder.reservation_register(1, RegisterAction::Register, 0, 7, false, PersistChange::Keep);
         registered.await.unwrap();
@@ -90,7 +94,7 @@ fn a_reservation_of_another_host_refuses_the_command() {
             holder.reservation_acquire(1, AcquireAction::Acquire, ReservationType::ExclusiveAccess, 7, 0);
         acquired.await.unwrap();
         assert_eq!(
-            device.read_gathered(&ranges).await.err(),
+            device.read_gathered(&ranges, Gaps::Skipped).await.err(),
             Some(BlockError::ReservationConflict)
         );
     });

@@ -268,6 +268,8 @@ pub enum NvmCommand {
     GatherRead {
         /// Extents in the capsule, 1 to 256.
         extents: u16,
+        /// Whether the drive may read between the extents.
+        gaps: super::gather::Gaps,
     },
 }
 
@@ -340,6 +342,7 @@ impl NvmCommand {
             },
             super::gather::OPCODE => Self::GatherRead {
                 extents: (cdw10 & 0xff) as u16 + 1,
+                gaps: super::gather::Gaps::from_dword_10(cdw10),
             },
             _ => Self::Reservation(ReservationCommand::parse(sqe)?),
         })

@@ -24,6 +24,35 @@ pub const LIST_BYTES_MAX: usize = EXTENTS_MAX * size_of::<Descriptor>();
 /// The first bytes of the vendor-specific area of Identify Controller, if the controller supports the command.
 const SIGNATURE: &[u8] = b"WEFT GATHER READ";
 
+/// The bit of dword 10 that stands for [`Gaps::MayBeRead`].
+const GAPS_MAY_BE_READ: u32 = 1 << 8;
+
+/// Whether a drive may read the blocks between two extents, to save operations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Gaps {
+    /// Only the extents are read, so a bad sector elsewhere neither fails nor delays the command.
+    Skipped,
+    /// Short gaps may be read and dropped.
+    MayBeRead,
+}
+
+impl Gaps {
+    pub(super) fn from_dword_10(dword: u32) -> Self {
+        if dword & GAPS_MAY_BE_READ == 0 {
+            Self::Skipped
+        } else {
+            Self::MayBeRead
+        }
+    }
+
+    fn to_dword_10(self) -> u32 {
+        match self {
+            Self::Skipped => 0,
+            Self::MayBeRead => GAPS_MAY_BE_READ,
+        }
+    }
+}
+
 /// One extent of the list.
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
@@ -47,7 +76,7 @@ pub fn is_announced(identity: &IdentifyController) -> bool {
 ///
 /// Returns `None` unless there are 1 to [`EXTENTS_MAX`] extents, each with 1 to `u32::MAX` blocks.
 #[must_use]
-pub fn encode(nsid: u32, extents: &[LbaRange]) -> Option<(Sqe, Bytes)> {
+pub fn encode(nsid: u32, extents: &[LbaRange], gaps: Gaps) -> Option<(Sqe, Bytes)> {
     let count_z = u8::try_from(extents.len().checked_sub(1)?).ok()?;
     let mut list = BytesMut::with_capacity(extents.len() * size_of::<Descriptor>());
     for extent in extents {
@@ -61,7 +90,7 @@ pub fn encode(nsid: u32, extents: &[LbaRange]) -> Option<(Sqe, Bytes)> {
         list.extend_from_slice(descriptor.as_bytes());
     }
     let sqe = Sqe {
-        cdw10: U32::new(count_z.into()),
+        cdw10: U32::new(u32::from(count_z) | gaps.to_dword_10()),
         ..Sqe::new(OPCODE.0, nsid)
     };
     Some((sqe, list.freeze()))
@@ -99,24 +128,29 @@ mod tests {
     #[test]
     fn the_wire_format_is_that_of_the_manual() {
         let extents = [extent(0x1_0000_0002, 3), extent(1, 0x100)];
-        let (sqe, list) = encode(7, &extents).unwrap();
-        assert_eq!((sqe.opcode, sqe.nsid.get(), sqe.cdw10.get()), (0xc2, 7, 1));
-        assert_eq!(list[..12], [2, 0, 0, 0, 1, 0, 0, 0, 3, 0, 0, 0]);
-        assert_eq!(list[12..], [1, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0]);
-        assert_eq!(NvmCommand::parse(&sqe), Ok(NvmCommand::GatherRead { extents: 2 }));
-        assert_eq!(decode(&list, 2).unwrap()[..], extents);
+        for (gaps, dword) in [(Gaps::Skipped, 1), (Gaps::MayBeRead, 0x101)] {
+            let (sqe, list) = encode(7, &extents, gaps).unwrap();
+            assert_eq!((sqe.opcode, sqe.nsid.get(), sqe.cdw10.get()), (0xc2, 7, dword));
+            assert_eq!(list[..12], [2, 0, 0, 0, 1, 0, 0, 0, 3, 0, 0, 0]);
+            assert_eq!(list[12..], [1, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0]);
+            assert_eq!(
+                NvmCommand::parse(&sqe),
+                Ok(NvmCommand::GatherRead { extents: 2, gaps })
+            );
+            assert_eq!(decode(&list, 2).unwrap()[..], extents);
+        }
     }
 
     #[test]
     fn a_list_of_another_length_or_with_an_empty_extent_is_refused() {
-        let (_, list) = encode(1, &[extent(5, 1); 2]).unwrap();
+        let (_, list) = encode(1, &[extent(5, 1); 2], Gaps::Skipped).unwrap();
         for (list, count) in [(&list[..], 1), (&list[..], 3), (&list[..23], 2), (&[0; 12], 1)] {
             assert_eq!(decode(list, count).err(), Some(Status::INVALID_FIELD.dnr()));
         }
-        assert!(encode(1, &[extent(5, 1); EXTENTS_MAX]).is_some());
+        assert!(encode(1, &[extent(5, 1); EXTENTS_MAX], Gaps::Skipped).is_some());
         let too_many = [extent(5, 1); EXTENTS_MAX + 1];
         for extents in [&[][..], &[extent(5, 0)], &[extent(5, 1 << 32)], &too_many] {
-            assert!(encode(1, extents).is_none());
+            assert!(encode(1, extents, Gaps::Skipped).is_none());
         }
     }
 }

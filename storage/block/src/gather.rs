@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use weft_buffer::{Bytes, List};
+pub use weft_proto::nvme::gather::Gaps;
 use weft_proto::units::LbaRange;
 
 use crate::{BlockDevice, BlockError, Io};
@@ -69,13 +70,21 @@ impl Spans {
 }
 
 /// Implements [`BlockDevice::read_gathered`] with plain reads, which are all submitted before this function returns.
-pub fn read_plainly(device: &(impl BlockDevice + ?Sized), ranges: &[LbaRange]) -> Io<List<Bytes>> {
+pub fn read_plainly(
+    device: &(impl BlockDevice + ?Sized),
+    ranges: &[LbaRange],
+    gaps: Gaps,
+) -> Io<List<Bytes>> {
     let info = device.info();
     if let Some(error) = ranges.iter().find_map(|range| info.check_read(*range).err()) {
         return Io::ready(Err(error));
     }
+    let gap_bytes = match gaps {
+        Gaps::Skipped => 0,
+        Gaps::MayBeRead => GAP_BYTES_MAX,
+    };
     let limits = Limits {
-        gap: GAP_BYTES_MAX / u64::from(info.block_bytes),
+        gap: gap_bytes / u64::from(info.block_bytes),
         gaps: GAPS_FACTOR_MAX * ranges.iter().map(|range| range.count).sum::<u64>(),
         length: (info.transfer_bytes_max / info.block_bytes).into(),
     };

@@ -180,11 +180,11 @@ pub trait BlockDevice {
 
     /// Reads each of `ranges`, and returns one buffer for each range. Ascending ranges need the fewest operations.
     ///
-    /// An error does not say which range has failed, and may even concern blocks between two ranges. After an error, read the
-    /// ranges one by one.
+    /// An error does not say which range has failed, and may concern a gap if `gaps` allows reading gaps. After an error, read
+    /// the ranges one by one.
     #[doc(hidden)]
-    fn read_gathered(&self, ranges: &[LbaRange]) -> Io<List<Bytes>> {
-        gather::read_plainly(self, ranges)
+    fn read_gathered(&self, ranges: &[LbaRange], gaps: gather::Gaps) -> Io<List<Bytes>> {
+        gather::read_plainly(self, ranges, gaps)
     }
 
     /// Writes `data` at `start`. The buffers may have any length, but must add up to whole blocks.

@@ -13,6 +13,7 @@ use futures_util::future::join_all;
 use weft_buffer::Bytes;
 use weft_proto::units::{Lba, LbaRange};
 
+use crate::gather::Gaps;
 use crate::{BlockError, Device, Durability};
 
 /// The smallest device the cases fit on.
@@ -354,13 +355,18 @@ async fn gathered_ranges_hold_what_reads_return(d: Blocks) {
         [(0, 1), (1, 2), (5, 1), (count - 1, 1), (2, 2), (3, 1)].map(|(start, count)| range(start, count));
     let many = Vec::from_iter((0..300).map(|index| range(index * 7 % count, 1)));
     for ranges in [&mixed[..], &many, &[range(0, count); 2], &[]] {
-        let gathered = d.device.read_gathered(ranges).await.expect("read");
-        assert_eq!(gathered.len(), ranges.len());
-        for (range, data) in ranges.iter().zip(gathered) {
-            assert!(d.read(range.start.0, range.count).await == data, "{range:?}");
+        for gaps in [Gaps::Skipped, Gaps::MayBeRead] {
+            let gathered = d.device.read_gathered(ranges, gaps).await.expect("read");
+            assert_eq!(gathered.len(), ranges.len());
+            for (range, data) in ranges.iter().zip(gathered) {
+                assert!(d.read(range.start.0, range.count).await == data, "{range:?}");
+            }
         }
     }
-    let beyond = d.device.read_gathered(&[range(0, 1), range(d.blocks, 1)]).await;
+    let beyond = d
+        .device
+        .read_gathered(&[range(0, 1), range(d.blocks, 1)], Gaps::Skipped)
+        .await;
     assert!(matches!(beyond, Err(BlockError::OutOfRange { .. })));
 }
 

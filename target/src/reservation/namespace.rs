@@ -31,6 +31,7 @@ use futures_util::StreamExt;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::Notify;
+use weft_block::gather::Gaps;
 use weft_block::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
 use weft_buffer::{Bytes, List};
 use weft_proto::deliberate::{Bug, planted};
@@ -608,8 +609,8 @@ impl Admission {
     }
 
     /// As [`BlockDevice::read_gathered`].
-    pub(crate) fn read_gathered(&self, ranges: &[LbaRange]) -> Io<List<Bytes>> {
-        self.submit(Access::Read, |device| device.read_gathered(ranges))
+    pub(crate) fn read_gathered(&self, ranges: &[LbaRange], gaps: Gaps) -> Io<List<Bytes>> {
+        self.submit(Access::Read, |device| device.read_gathered(ranges, gaps))
     }
 
     /// As [`BlockDevice::write`].
@@ -694,8 +695,8 @@ impl BlockDevice for HostNamespace {
         self.admit().read(range)
     }
 
-    fn read_gathered(&self, ranges: &[LbaRange]) -> Io<List<Bytes>> {
-        self.admit().read_gathered(ranges)
+    fn read_gathered(&self, ranges: &[LbaRange], gaps: Gaps) -> Io<List<Bytes>> {
+        self.admit().read_gathered(ranges, gaps)
     }
 
     fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {

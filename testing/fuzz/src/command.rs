@@ -10,7 +10,7 @@ use weft_proto::nqn::Nqn;
 use weft_proto::nvme::command::submit;
 use weft_proto::nvme::command::{AdminCommand, Cns, GetLogPage, LogPageId, NvmCommand, ReservationCommand};
 use weft_proto::nvme::feature::FeatureId;
-use weft_proto::nvme::gather;
+use weft_proto::nvme::gather::{self, Gaps};
 use weft_proto::nvme::identify::{IdentifyNamespace, namespaces_of_list, uuid_of_descriptors};
 use weft_proto::nvme::identify::{namespace_descriptors, namespace_list};
 use weft_proto::nvme::log::{AnaGroup, AnaLog, AnaState};
@@ -205,10 +205,11 @@ fn gather_list(bytes: &[u8]) {
     };
     let count = u16::from(*count_z) + 1;
     if let Ok(extents) = gather::decode(list, count) {
-        let (sqe, again) = gather::encode(1, &extents).expect("a decoded list can be encoded");
+        let gaps = Gaps::MayBeRead;
+        let (sqe, again) = gather::encode(1, &extents, gaps).expect("a decoded list can be encoded");
         assert_eq!(
             NvmCommand::parse(&sqe),
-            Ok(NvmCommand::GatherRead { extents: count })
+            Ok(NvmCommand::GatherRead { extents: count, gaps })
         );
         assert_eq!(&again[..], list);
     }
@@ -274,7 +275,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         start: Lba(8),
         count: 2,
     };
-    let (sqe, list) = gather::encode(1, &[extent; 2]).expect("two extents");
+    let (sqe, list) = gather::encode(1, &[extent; 2], Gaps::Skipped).expect("two extents");
     seeds.push(seed(0, sqe.as_bytes()));
     seeds.push(seed(6, &[&[1], &list[..]].concat()));
     seeds

@@ -1,12 +1,12 @@
 //! Reads scattered rows with one command for many rows of a drive.
 //!
 //! These reads only save commands. Whatever they do not return, the caller reads on its own, and only that read counts an
-//! error against a drive, reconstructs or repairs.
+//! error against a drive, reconstructs or repairs. A timeout makes the drive suspect, as for any read.
 
 use std::rc::Rc;
 
 use weft_block::Device;
-use weft_block::gather::{Limits, Spans};
+use weft_block::gather::{Gaps, Limits, Spans};
 use weft_buffer::{Bytes, List, PooledFuture};
 use weft_proto::id::DriveId;
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
@@ -53,7 +53,7 @@ pub(crate) async fn read_scattered(core: &Rc<Core>, blocks: &[(Lba, MapEntry)]) 
         first: *block,
         count: block.1.packing.rows(),
     });
-    let read = gather(core, wanted, |_, _, _| true).await;
+    let read = gather(core, wanted, Gaps::MayBeRead, |_, _, _| true).await;
     let verify = |((lba, entry), rows): (&(Lba, MapEntry), Option<Bytes>)| {
         let stored = entry.stored_in(&rows?, entry.row);
         (block_crc(core.volume, *lba, entry.sequence, &stored) == entry.crc).then_some(stored)
@@ -69,11 +69,13 @@ pub(super) fn is_worth_gathering(extents: impl ExactSizeIterator<Item = Rows>) -
 
 /// Returns the unverified contents of each of `extents`, or `None` for an extent that the caller has to read. Extents that
 /// go through the read cache or lie on a slow drive are left to the caller.
+///
+/// Gaps are skipped: nothing repairs a bad sector that holds only garbage, so the sector would delay every repetition of the read.
 pub(super) async fn gather_for_host(
     core: &Rc<Core>,
     extents: impl ExactSizeIterator<Item = Rows>,
 ) -> List<Option<Bytes>> {
-    gather(core, extents, |lba, band, drive| {
+    gather(core, extents, Gaps::Skipped, |lba, band, drive| {
         cached::cache_for(core, band, lba).is_none() && !core.health.slow.reads_slowly(drive)
     })
     .await
@@ -83,6 +85,7 @@ pub(super) async fn gather_for_host(
 async fn gather(
     core: &Rc<Core>,
     wanted: impl ExactSizeIterator<Item = Rows>,
+    gaps: Gaps,
     is_gathered: impl Fn(Lba, &BandState, DriveId) -> bool,
 ) -> List<Option<Bytes>> {
     let mut found: List<Option<Bytes>> = (0..wanted.len()).map(|_| None).collect();
@@ -105,7 +108,7 @@ async fn gather(
     located.sort_unstable_by_key(|rows| (rows.drive, rows.byte_offset));
     let by_drive = located.chunk_by(|one, next| one.drive == next.drive);
     let reads: List<_> = by_drive
-        .map(|rows| PooledFuture::new(read_drive(Rc::clone(core), rows.into())))
+        .map(|rows| PooledFuture::new(read_drive(Rc::clone(core), rows.into(), gaps)))
         .collect();
     for (index, bytes) in all(reads.into_iter()).await.into_iter().flatten().flatten() {
         found[index] = Some(bytes);
@@ -114,7 +117,7 @@ async fn gather(
 }
 
 /// Reads `rows` of one drive, which are in ascending order. Returns the index and the contents of the rows that were read.
-async fn read_drive(core: Rc<Core>, rows: List<Located>) -> Option<List<(usize, Bytes)>> {
+async fn read_drive(core: Rc<Core>, rows: List<Located>, gaps: Gaps) -> Option<List<(usize, Bytes)>> {
     let drive = rows.first()?.drive;
     if core.health.is_suspect(drive) {
         return None;
@@ -139,6 +142,7 @@ async fn read_drive(core: Rc<Core>, rows: List<Located>) -> Option<List<(usize, 
             drive,
             Rc::clone(&device),
             spans.into(),
+            gaps,
         ))
     };
     let commands: List<_> = split_into_commands(&merged.spans, length)
@@ -157,9 +161,10 @@ async fn read_spans(
     drive: DriveId,
     device: Device,
     spans: List<LbaRange>,
+    gaps: Gaps,
 ) -> List<Option<Bytes>> {
     let read = timed_read(&core, drive, health::is_hdd(&core, drive), || {
-        device.read_gathered(&spans)
+        device.read_gathered(&spans, gaps)
     })
     .await;
     let mut data = read.and_then(Result::ok).unwrap_or_default().into_iter();

@@ -85,3 +85,20 @@ fn gathered_blocks_are_served_around_a_drive_that_fails_or_hangs() {
         }
     }
 }
+
+#[test]
+fn a_host_read_does_not_touch_a_bad_sector_that_holds_only_garbage() {
+    let mut fixture = scattered(Compression::Off);
+    let fills = Vec::from_iter(1..=256);
+    fixture.write(512, &fills).unwrap();
+    let overwritten = Vec::from_iter((512..768).step_by(2));
+    let garbage = Vec::from_iter(overwritten.iter().map(|lba| location(&fixture, *lba)));
+    fixture.write_all(&Vec::from_iter(overwritten.iter().map(|lba| (*lba, *lba))));
+    for (drive, block) in garbage {
+        fixture.world.drive(drive).set_read_error(block);
+    }
+    let before = fixture.engine.stats().drive_reads;
+    fixture.check(512, 256);
+    let reads = fixture.engine.stats().drive_reads - before;
+    assert!(reads <= 12, "{reads} reads, so a gathered read has failed");
+}
