@@ -3,9 +3,10 @@
 //! [`single_block`], [`range`] and [`packed`] read blocks through the page map, and [`scan`] and [`headers`] find stripes by their headers. Many short extents
 //! are read together through [`scattered`]. The others address drives through [`mod@column`], and [`mod@reconstruct`] computes blocks from other columns. [`cached`] puts
 //! the read cache before rotating drives, and [`decoding`] hands computations to other threads. [`references`] reads
-//! shared blocks.
+//! shared blocks, and [`background`] reads blocks that are about to be moved.
 //! This module completes host reads, and keeps the chunk addresses of the bands current.
 
+mod background;
 mod cached;
 mod column;
 mod coverage;
@@ -32,6 +33,7 @@ use crate::engine::shared::{Core, State};
 use crate::error::VolumeError;
 use crate::seams::Timestamp;
 
+pub(super) use background::{Defect, read_in_background};
 pub(super) use column::read_rows;
 pub(super) use coverage::Coverage;
 pub(super) use headers::{Headers, read_headers};

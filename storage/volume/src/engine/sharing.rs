@@ -319,7 +319,9 @@ async fn read_versions(
         .zip(stored)
         .map(async |((lba, entry), stored)| match stored {
             Some(stored) => Ok(stored),
-            None => read::read_unmapped(core, *lba, entry).await,
+            None => read::read_in_background(core, *lba, entry)
+                .await
+                .map(|(stored, _)| stored),
         });
     let stored = join_all(reads).await;
     for ((index, (lba, entry)), stored) in indexes.into_iter().zip(places).zip(stored) {

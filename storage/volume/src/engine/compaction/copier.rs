@@ -14,6 +14,7 @@ use weft_proto::band::BandPurpose;
 use super::copies::LiveBlock;
 use super::liveness::Registered;
 use super::pacing::{self, Pace};
+use crate::engine::read::Defect;
 use crate::engine::shared::Core;
 use crate::engine::write::{BlockWork, Op, Route, Target, Work};
 use crate::engine::{read, write};
@@ -32,6 +33,8 @@ pub(super) struct Copier<'a> {
     contents: Vec<Bytes>,
     /// The blocks that were queued last, and their number.
     writing: Option<(Shared<Op>, usize)>,
+    /// The defects of the blocks that were reconstructed.
+    defects: Vec<Defect>,
 }
 
 impl<'a> Copier<'a> {
@@ -42,6 +45,7 @@ impl<'a> Copier<'a> {
             waiting: Registered::new(core),
             contents: Vec::new(),
             writing: None,
+            defects: Vec::new(),
         }
     }
 
@@ -58,7 +62,7 @@ impl<'a> Copier<'a> {
             let mut batch = Registered::new(core);
             batch.blocks = live.blocks.split_off(live.blocks.len() - count);
             batch.blocks.sort_by_key(|found| found.copy.lba);
-            let contents = read_live(core, &batch.blocks).await?;
+            let contents = read_live(core, &batch.blocks, &mut self.defects).await?;
             for (found, data) in batch.blocks.drain(..).zip(contents) {
                 if let Some(data) = data {
                     self.waiting.blocks.push(found);
@@ -94,11 +98,14 @@ impl<'a> Copier<'a> {
         };
         let earlier = self.write(rest).await;
         earlier.and(self.write(0).await)?;
-        if self.contents.is_empty() {
-            Ok(())
-        } else {
-            self.core.check_serving()
+        if !self.contents.is_empty() {
+            return self.core.check_serving();
         }
+        // `WeftNotRepaired` compares the two counters, and a relocation that fails meets the same blocks again.
+        let mismatches = self.defects.iter().filter(|defect| **defect == Defect::Mismatch);
+        self.core.counters.mismatches.add(mismatches.count() as u64);
+        self.core.counters.repaired.add(self.defects.len() as u64);
+        Ok(())
     }
 
     /// Queues the first `count` waiting blocks, and then waits for those that were queued before.
@@ -143,20 +150,32 @@ fn batch_length(blocks: &[LiveBlock], wanted: usize) -> usize {
     blocks.len().min(wanted + following.count())
 }
 
-/// Reads each block of `live`, and returns them in the same order. `None` stands for one that has died meanwhile.
-async fn read_live(core: &Rc<Core>, live: &[LiveBlock]) -> Result<Vec<Option<Bytes>>, VolumeError> {
+/// Reads each block of `live`, and returns them in the same order. `None` stands for a block that has died meanwhile. Adds
+/// the defects that the reads meet to `defects`.
+async fn read_live(
+    core: &Rc<Core>,
+    live: &[LiveBlock],
+    defects: &mut Vec<Defect>,
+) -> Result<Vec<Option<Bytes>>, VolumeError> {
     let places = Vec::from_iter(live.iter().map(|found| (found.copy.lba, found.expected)));
     let mut blocks = read::read_scattered(core, &places).await;
     let missing = Vec::from_iter((0..live.len()).filter(|index| blocks[*index].is_none()));
     let reads = missing.iter().map(|index| read_unless_dead(core, &live[*index]));
-    for (index, block) in missing.iter().zip(join_all(reads).await) {
-        blocks[*index] = block?;
+    let reread: Vec<_> = join_all(reads).await.into_iter().collect::<Result<_, _>>()?;
+    for (index, block) in missing.iter().zip(reread) {
+        if let Some((stored, defect)) = block {
+            blocks[*index] = Some(stored);
+            defects.extend(defect);
+        }
     }
     Ok(blocks)
 }
 
-async fn read_unless_dead(core: &Rc<Core>, found: &LiveBlock) -> Result<Option<Bytes>, VolumeError> {
-    match read::read_unmapped(core, found.copy.lba, &found.expected).await {
+async fn read_unless_dead(
+    core: &Rc<Core>,
+    found: &LiveBlock,
+) -> Result<Option<(Bytes, Option<Defect>)>, VolumeError> {
+    match read::read_in_background(core, found.copy.lba, &found.expected).await {
         Err(_) if found.copy.is_superseded() || core.band(found.expected.band).is_none() => Ok(None),
         result => result.map(Some),
     }

@@ -461,7 +461,7 @@ pub(super) async fn recover_block(core: &Rc<Core>, lba: Lba, entry: MapEntry) ->
     }
 }
 
-/// Reads and verifies the block at `entry` without consulting the map.
+/// Reads and verifies the block at `entry` without consulting the map. Reports no damage, since a recovery expects torn writes.
 pub(crate) async fn read_unmapped(core: &Rc<Core>, lba: Lba, entry: &MapEntry) -> Result<Bytes, VolumeError> {
     let band = core
         .band(entry.band)

@@ -21,7 +21,7 @@ fn scattered(compression: Compression) -> Fixture {
 }
 
 /// Returns the drive of `lba`, and the block's address on that drive.
-fn location(fixture: &Fixture, lba: u64) -> (DriveId, u64) {
+pub(super) fn location(fixture: &Fixture, lba: u64) -> (DriveId, u64) {
     let core = Rc::clone(&fixture.engine.0);
     let Ok(Mapping::Data(entry)) = fixture.run(async move { core.map().lookup(Lba(lba)).await }) else {
         panic!("block {lba} was written");

@@ -1,5 +1,6 @@
 //! Bands that are emptied together, because the map tells what lives in all of them.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::*;
@@ -92,4 +93,34 @@ fn what_lives_in_several_bands_is_read_in_few_commands() {
         moved > 1_000 && reads < moved * 2 / 5,
         "{reads} reads for {moved} blocks"
     );
+}
+
+#[test]
+fn damage_that_only_a_relocation_meets_is_reported() {
+    for is_medium_error in [false, true] {
+        let fixture = overwritten();
+        let core = Rc::clone(&fixture.engine.0);
+        let bands = sealed_without_pages(&core);
+        let lba = {
+            let core = Rc::clone(&core);
+            let ids = BTreeSet::from_iter(bands.iter().map(|band| band.id));
+            fixture.run(async move { core.map().residents(&ids).await.unwrap().unwrap()[0].0 })
+        };
+        let (drive, block) = gather::location(&fixture, lba.0);
+        if is_medium_error {
+            fixture.world.drive(drive).set_read_error(block);
+        } else {
+            fixture.world.drive(drive).flip_bit(block, 77);
+        }
+        let emptied = {
+            let core = Rc::clone(&core);
+            async move { compaction::relocate_bands(&core, &bands, compaction::Pace::Full).await }
+        };
+        assert!(fixture.run(emptied).unwrap());
+        let stats = fixture.engine.stats();
+        assert_eq!((stats.reconstructed, stats.repaired), (1, 1));
+        assert_eq!(stats.checksum_mismatches, u64::from(!is_medium_error));
+        assert_eq!(core.health.damage.take_errors(), BTreeMap::from([(drive, 1)]));
+        fixture.check_all();
+    }
 }
