@@ -17,7 +17,8 @@
 //!   ends it, unless the drive has forgotten everybody's (`docs/design/fencing.md`).
 //! - **An epoch is served only** after every incarnation that died was fenced on n − m drives of each band that is recovered,
 //!   that is on record, the former epoch was recovered, and the former owner's lease has run out.
-//! - **An epoch that cannot go on ends its incarnation**, if the cluster still holds it to be the owner.
+//! - **An epoch that cannot go on is surrendered.** If surrender fails or is not available, and the cluster still takes the node for
+//!   the owner, the incarnation ends.
 //!
 //! It reads no clock and spawns on no runtime of its own: time and tasks come from [`weft_volume::seams::Env`], so that
 //! the agent runs it over tokio and the simulator over simulated time, unchanged. What is woken is woken in order.
