@@ -23,6 +23,14 @@ use crate::format::header::BLOCKS_MAX;
 use crate::map::is_map_lba;
 use crate::seams::DirectoryError;
 
+/// Who counts the damaged blocks of a relocation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CountedBy {
+    Relocation,
+    /// A scrub or a salvage, which has found the damage and has its own counters.
+    Caller,
+}
+
 /// The copies of one relocation. It has to be [finished](Self::finish).
 pub(super) struct Copier<'a> {
     core: &'a Rc<Core>,
@@ -90,7 +98,7 @@ impl<'a> Copier<'a> {
     }
 
     /// Writes the rest, and waits until all copies are in the map.
-    pub(super) async fn finish(mut self) -> Result<(), VolumeError> {
+    pub(super) async fn finish(mut self, counted_by: CountedBy) -> Result<(), VolumeError> {
         let rest = if self.core.is_serving() {
             self.contents.len()
         } else {
@@ -100,6 +108,9 @@ impl<'a> Copier<'a> {
         earlier.and(self.write(0).await)?;
         if !self.contents.is_empty() {
             return self.core.check_serving();
+        }
+        if counted_by == CountedBy::Caller {
+            return Ok(());
         }
         // `WeftNotRepaired` compares the two counters, and a relocation that fails meets the same blocks again.
         let mismatches = self.defects.iter().filter(|defect| **defect == Defect::Mismatch);

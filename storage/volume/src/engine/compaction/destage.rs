@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use weft_proto::band::Tier;
 
+use super::copier::CountedBy;
 use super::pacing;
 use super::relocation::{list_candidates, mark_emptied, relocate_windows};
 use super::victims::gain;
@@ -165,7 +166,7 @@ async fn empty(core: &Rc<Core>, bands: &[Rc<BandState>]) -> Result<(), VolumeErr
             Err(error) => result = Err(error),
         }
     }
-    match relocate_windows(core, windows, pace).await {
+    match relocate_windows(core, windows, pace, CountedBy::Relocation).await {
         Ok(_) => listed.retain(|band| mark_emptied(core, band)),
         // One lost block must not keep the other bands of its batch.
         Err(error) if listed.len() > 1 && error != DirectoryError::NoSpace.into() && core.is_serving() => {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use weft_block::reply::Oneshot;
 use weft_proto::units::Lba;
 
+use super::copier::CountedBy;
 use super::pacing::Pace;
 use super::policy::compact;
 use super::relocation::relocate_candidates;
@@ -63,14 +64,16 @@ pub(crate) async fn relocate_readable(
     run_detached(core, |core| async move {
         let mut failed = Vec::new();
         for batch in candidates.chunks(core.settings.compaction_blocks.max(1)) {
-            if relocate_candidates(&core, batch.to_vec(), Pace::Full)
+            if relocate_candidates(&core, batch.to_vec(), Pace::Full, CountedBy::Caller)
                 .await
                 .is_ok()
             {
                 continue;
             }
             for block in batch.chunks(1) {
-                if let Err(error) = relocate_candidates(&core, block.to_vec(), Pace::Full).await {
+                if let Err(error) =
+                    relocate_candidates(&core, block.to_vec(), Pace::Full, CountedBy::Caller).await
+                {
                     core.check_serving()?;
                     tracing::debug!(volume = %core.volume, lba = %block[0].0, %error, "block not relocated");
                     failed.push((block[0], error));

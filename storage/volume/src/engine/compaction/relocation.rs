@@ -17,7 +17,7 @@ use futures_util::future::{Either, select};
 use weft_buffer::Bytes;
 use weft_proto::units::Lba;
 
-use super::copier::{Copier, enqueue_copy};
+use super::copier::{Copier, CountedBy, enqueue_copy};
 use super::liveness::{Candidate, Registered, find_live};
 use super::pacing::Pace;
 use crate::band::BandState;
@@ -53,7 +53,7 @@ pub(crate) async fn relocate_band(
         let Some(windows) = list_part(core, band, rows, &mut headers).await? else {
             return Ok(false);
         };
-        none_pending &= relocate_windows(core, windows, pace.part(share)).await?;
+        none_pending &= relocate_windows(core, windows, pace.part(share), CountedBy::Relocation).await?;
         // A checkpoint has found nothing left in it.
         if core.band(band.id).is_none() {
             break;
@@ -145,7 +145,7 @@ pub(crate) async fn relocate_bands(
     let Some(live_blocks) = while_serving(core, core.map().residents(&ids)).await?? else {
         return Ok(false);
     };
-    if !relocate_candidates(core, live_blocks, pace).await? {
+    if !relocate_candidates(core, live_blocks, pace, CountedBy::Relocation).await? {
         return Ok(false);
     }
     for band in bands {
@@ -182,6 +182,7 @@ pub(super) async fn relocate_candidates(
     core: &Rc<Core>,
     mut candidates: Vec<Candidate>,
     pace: Pace,
+    counted_by: CountedBy,
 ) -> Result<bool, VolumeError> {
     if candidates.len() > WINDOW_BLOCKS {
         candidates.sort_by_cached_key(|(_, entry)| (entry.band, entry.row));
@@ -192,7 +193,7 @@ pub(super) async fn relocate_candidates(
     };
     let windows = candidates.chunks_mut(WINDOW_BLOCKS).map(by_lba).collect();
     drop(candidates);
-    relocate_windows(core, windows, pace).await
+    relocate_windows(core, windows, pace, counted_by).await
 }
 
 /// Does [`relocate_candidates`]. The LBAs of each window ascend.
@@ -200,6 +201,7 @@ pub(super) async fn relocate_windows(
     core: &Rc<Core>,
     windows: Vec<Vec<Candidate>>,
     pace: Pace,
+    counted_by: CountedBy,
 ) -> Result<bool, VolumeError> {
     let candidates: usize = windows.iter().map(Vec::len).sum();
     let is_inbound = |(_, entry): &Candidate| core.band(entry.band).is_some_and(|band| band.is_inbound());
@@ -224,7 +226,7 @@ pub(super) async fn relocate_windows(
     };
     let copied: Result<bool, VolumeError> = copy_all.await;
     // Also after an error, so that the blocks that were read are not read again.
-    let written = copier.finish().await;
+    let written = copier.finish(counted_by).await;
     copied.and_then(|none_pending| written.map(|()| none_pending))
 }
 

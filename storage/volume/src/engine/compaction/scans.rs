@@ -11,6 +11,7 @@ use std::time::Duration;
 use weft_proto::space::Admission;
 use weft_proto::units::{Lba, LbaRange};
 
+use super::copier::CountedBy;
 use super::pacing;
 use super::relocation::relocate_candidates;
 use crate::engine::health;
@@ -156,7 +157,7 @@ pub(super) async fn rewrite(core: &Rc<Core>) -> Result<(), VolumeError> {
             let blocks =
                 Vec::from_iter(blocks.filter_map(|(lba, mapping)| Some((Lba(lba), mapping.entry()?))));
             let moved = blocks.len() as u64;
-            relocate_candidates(core, blocks, pace).await?;
+            relocate_candidates(core, blocks, pace, CountedBy::Relocation).await?;
             scans.rewritten_at.set(Some(core.deps.env.now()));
             core.counters.rewritten.add(moved);
             scans.rewritten.update(|rewritten| rewritten + moved);

@@ -41,6 +41,8 @@ pub(crate) async fn read_in_background(
                 return Ok((bytes, None));
             }
             Column::Read(_) => Some(Defect::Mismatch),
+            // A column that a salvage has given up is not read at all.
+            Column::Lost if band.given_up.get().contains(entry.column) => None,
             Column::Lost => Some(Defect::MediumError),
             Column::Unreachable => None,
         };
