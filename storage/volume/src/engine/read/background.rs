@@ -58,7 +58,8 @@ pub(crate) async fn read_in_background(
         && !core.rebuild.is_installing(band.id)
         && lease::is_valid(core);
     let defect = defect.filter(|_| is_current);
-    if let (Some(Defect::Mismatch), Some(chunk)) = (defect, chunk)
+    if defect == Some(Defect::Mismatch)
+        && let Some(chunk) = chunk
         && core.health.damage.record(band.id, chunk, entry.row)
     {
         tracing::warn!(volume = %core.volume, drive = %chunk.drive, %lba, band = %entry.band, column = entry.column, row = entry.row, "checksum mismatch in background work; the block was reconstructed");
