@@ -23,6 +23,8 @@ pub(super) struct Agent<'a> {
     pub(super) usable: BTreeSet<DriveId>,
     /// The usable drives that are in service.
     writable: BTreeSet<DriveId>,
+    /// The drives that are assumed to be out of service, for every agent.
+    withdrawn: BTreeSet<DriveId>,
     pub(super) volumes: usize,
 }
 
@@ -89,6 +91,7 @@ impl<'a> Agent<'a> {
             is_unreachable,
             usable: usable.map(|drive| drive.id).collect(),
             writable: writable.map(|drive| drive.id).collect(),
+            withdrawn: BTreeSet::new(),
             volumes: report.volumes.len(),
         }
     }
@@ -100,11 +103,12 @@ impl<'a> Agent<'a> {
         agent
     }
 
-    /// Returns the agent as it would be without `drives`.
+    /// Returns the agent as it would be with `drives` out of service.
     pub(super) fn without(&self, drives: &BTreeSet<DriveId>) -> Self {
         Self {
             usable: &self.usable - drives,
             writable: &self.writable - drives,
+            withdrawn: drives.clone(),
             ..*self
         }
     }
@@ -136,9 +140,12 @@ impl<'a> Agent<'a> {
             let drives = map
                 .installed_drives(pool)
                 .filter(|drive| self.writable.contains(&drive.id));
-            map.spread(pool, drives)
-                .columns(map.rule(pool).grant_limit(geometry))
-                > geometry.m.into()
+            // The rule allows more shards on a server while another server's drives are out of service.
+            let in_service = map
+                .installed_drives(pool)
+                .filter(|drive| map.in_service(drive) && !self.withdrawn.contains(&drive.id));
+            let limit = map.rule(pool).limit_on(geometry, map.spread(pool, in_service));
+            map.spread(pool, drives).columns(limit) > geometry.m.into()
         });
         let mut records = state
             .layouts

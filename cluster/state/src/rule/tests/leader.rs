@@ -145,3 +145,13 @@ fn a_witness_gets_neither_drives_nor_volumes() {
         cluster.accept(command);
     }
 }
+
+#[test]
+fn an_unreachable_server_goes_out_of_service_if_the_other_servers_can_then_take_its_shards() {
+    let mut cluster = serving(&[2, 2, 2], geometry(1, 2), DomainLevel::Drive, 1);
+    (2..=3).for_each(|incarnation| cluster.register(IncarnationId(incarnation)));
+    let first = cluster.drives_of(1);
+    let others = &cluster.drives_of(2) | &cluster.drives_of(3);
+    let lost = [BTreeSet::new(), first.clone(), first];
+    assert_eq!(decide_with(&mut cluster, &lost), others);
+}
