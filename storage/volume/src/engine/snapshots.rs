@@ -21,7 +21,7 @@ use super::checkpoint::{self, Purpose};
 use super::shared::Core;
 use super::{Engine, Opening, base, read, write};
 use crate::error::VolumeError;
-use crate::map::{Changes, Neighbours};
+use crate::map::{Changes, Differences, Neighbours};
 use crate::sync::started;
 
 /// State of snapshots, besides the layers of the map.
@@ -208,6 +208,39 @@ impl Engine {
                 check_exists(core, snapshot)?;
             }
             Ok(own.ok_or(VolumeError::Closed)?.union(inherited))
+        }
+        .boxed_local()
+    }
+
+    /// Returns a page of what turns a copy of the snapshot `since` into the snapshot `until`, from `from` on. Without `since`
+    /// the copy may hold anything, so the page covers every block.
+    ///
+    /// # Errors
+    /// As [`Self::changes`].
+    #[doc(hidden)]
+    pub fn differences(
+        &self,
+        since: Option<SnapshotId>,
+        until: SnapshotId,
+        from: Lba,
+    ) -> LocalBoxFuture<'_, Result<Differences, VolumeError>> {
+        let core = &self.0;
+        async move {
+            let Some(since) = since else {
+                let data = self.changes(None, Some(until), from).await?;
+                let count = core.size_blocks().saturating_sub(from.0);
+                let ranges = vec![LbaRange { start: from, count }];
+                return Ok(Differences::split(Changes { ranges, next: None }, data));
+            };
+            core.check_serving()?;
+            let page = core
+                .map()
+                .differences(since, until, from.0..core.size_blocks())
+                .await?;
+            super::lease::wait_until_valid(core).await?;
+            check_exists(core, since)?;
+            check_exists(core, until)?;
+            page.ok_or(VolumeError::Closed)
         }
         .boxed_local()
     }

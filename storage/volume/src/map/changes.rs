@@ -61,6 +61,54 @@ impl Changes {
     }
 }
 
+/// A page of the blocks that may differ, split by what the newer state holds.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Differences {
+    /// The blocks that may have data, and the end of the page.
+    pub data: Changes,
+    /// The blocks that read as zeroes. Ascending, and apart from `data`.
+    pub zeroes: Vec<LbaRange>,
+}
+
+impl Differences {
+    /// Splits the page `all` by the page `data`, which begins at the same LBA.
+    #[must_use]
+    pub fn split(all: Changes, data: Changes) -> Self {
+        let next = all.next.into_iter().chain(data.next).min();
+        let shorten = |page: Changes| {
+            page.union(Changes {
+                ranges: Vec::new(),
+                next,
+            })
+        };
+        let data = shorten(data);
+        let mut zeroes = Changes::default();
+        let mut written = data.ranges.iter().peekable();
+        for range in shorten(all).ranges {
+            let end = range.start.0 + range.count;
+            let mut start = range.start.0;
+            while start < end {
+                while written
+                    .next_if(|data| data.start.0 + data.count <= start)
+                    .is_some()
+                {}
+                let (gap_end, resumed) = written
+                    .peek()
+                    .map_or((end, end), |data| (data.start.0, data.start.0 + data.count));
+                if start < gap_end {
+                    zeroes.push(start, gap_end.min(end));
+                }
+                start = resumed;
+            }
+        }
+        Self {
+            data,
+            zeroes: zeroes.ranges,
+        }
+    }
+}
+
 /// A layer with its parent and children. While they stay the same, what it alone holds changes only by host writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Neighbours {
@@ -142,6 +190,48 @@ impl PageMap {
                 return Ok(Some(page));
             }
         }
+    }
+
+    /// Does [`Self::changes`] for two snapshots, and tells the blocks that were only trimmed from the other blocks.
+    pub(crate) async fn differences(
+        &self,
+        since: SnapshotId,
+        until: SnapshotId,
+        within: std::ops::Range<u64>,
+    ) -> Result<Option<Differences>, MapError> {
+        loop {
+            let prunings = self.prunings();
+            let Some(all) = self.changes(Some(since), Some(until), within.clone()).await? else {
+                return Ok(None);
+            };
+            let Some(between) = self.layers_between(since, until) else {
+                return Ok(None);
+            };
+            let mut data = Changes {
+                ranges: Vec::new(),
+                next: all.next,
+            };
+            for (layer, is_abandoned) in &between {
+                let end = data.next.map_or(within.end, |next| next.0);
+                // Below a zero record that `until` does not see, `until` may have data.
+                data = data.union(self.keys(layer, within.start..end, *is_abandoned).await?);
+            }
+            if self.prunings() == prunings {
+                return Ok(Some(Differences::split(all, data)));
+            }
+        }
+    }
+
+    /// Returns the layers that only one of two snapshots sees, each with whether that snapshot is `since`.
+    fn layers_between(&self, since: SnapshotId, until: SnapshotId) -> Option<Vec<(Rc<Layer>, bool)>> {
+        let layers = self.layers.borrow();
+        let older = layers.view(Some(since))?;
+        let between = layers.tree.between(older, layers.view(Some(until))?);
+        let with_side = |number: &LayerNumber| {
+            let is_abandoned = layers.tree.chain(older).any(|seen| seen == *number);
+            (Rc::clone(&layers.all[number]), is_abandoned)
+        };
+        Some(between.iter().map(with_side).collect())
     }
 
     /// Returns a page of the LBAs for which `layer` has a record.

@@ -290,6 +290,31 @@ impl Owner {
                 );
             }
         }
+        for since in views {
+            for until in &snapshots {
+                self.verify_differences(since, *until).await;
+            }
+        }
+    }
+
+    /// Applies the differences to a copy of `since`, or to garbage, and expects `until`.
+    async fn verify_differences(&self, since: Option<SnapshotId>, until: SnapshotId) {
+        let wanted = self.model.borrow().images[&until].clone();
+        let garbage = || vec![vec![u64::MAX]; wanted.len()];
+        let mut copy = since.map_or_else(garbage, |since| self.model.borrow().images[&since].clone());
+        let blocks = |range: &LbaRange| (range.start.0 as usize..).take(range.count as usize);
+        let mut from = Some(Lba(0));
+        while let Some(start) = from {
+            let page = self.engine.differences(since, until, start).await.unwrap();
+            for lba in page.data.ranges.iter().flat_map(blocks) {
+                copy[lba].clone_from(&wanted[lba]);
+            }
+            for lba in page.zeroes.iter().flat_map(blocks) {
+                copy[lba] = vec![0];
+            }
+            from = page.data.next;
+        }
+        assert_eq!(copy, wanted, "from {since:?} to {until:?}");
     }
 }
 
