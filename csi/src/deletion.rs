@@ -39,7 +39,8 @@ async fn prune(client: &Client, map: &ClusterMap, volume: &Volume) -> Result<()>
     for (id, snapshot) in &volume.services.snapshots {
         let is_used = !snapshot.holds.is_empty()
             || map.clones_of(volume.id, Some(*id)).next().is_some()
-            || is_backed_up && snapshot.is_internal();
+            || is_backed_up && snapshot.is_internal()
+            || snapshot.point.is_some();
         if !is_wanted(snapshot) && !is_used {
             unless_gone(client.delete_snapshot(&volume.name, &snapshot.name, false).await)?;
         }

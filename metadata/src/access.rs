@@ -10,6 +10,14 @@ use weft_state::security::Role;
 /// The header of a refusal that has its [`Denial::reason`].
 const REASON_HEADER: &str = "weft-denial";
 
+/// All that the credential of a second site may call, besides the service that renews certificates.
+const SECOND_SITE_METHODS: [&str; 4] = [
+    "/weft.metadata.v1.Metadata/Propose",
+    "/weft.metadata.v1.Metadata/Query",
+    "/weft.admin.v1.Data/ListPoint",
+    "/weft.admin.v1.Data/ReadPoint",
+];
+
 /// Checks that `access` may call the method at `path` at all. Nobody with a certificate may call an unknown one.
 ///
 /// # Errors
@@ -18,6 +26,7 @@ pub fn check_method(path: &str, access: &Access) -> Result<(), Denial> {
     let (service, method) = path.rsplit_once('/').unwrap_or_default();
     let may: fn(&Peer) -> bool = match (service, method) {
         ("/weft.metadata.v1.Security", "Call") => return Ok(()),
+        _ if access.replicated().is_some() && !SECOND_SITE_METHODS.contains(&path) => |_| false,
         ("/weft.metadata.v1.Metadata", "Propose" | "Query" | "Watch")
         | ("/weft.admin.v1.Admin", "Inspect") => |_| true,
         ("/weft.metadata.v1.Metadata" | "/weft.metadata.v1.Raft" | "/weft.metadata.v1.Admission", _) => {
@@ -35,6 +44,12 @@ pub fn check_method(path: &str, access: &Access) -> Result<(), Denial> {
             peer.node().is_some()
                 || matches!(peer.role(), Some(Role::Administrator | Role::VolumeOperator(_)))
         },
+        // The owner checks that the node runs the replica's cycle.
+        ("/weft.admin.v1.Data", "WriteReplica") => |peer| peer.node().is_some(),
+        ("/weft.admin.v1.Data", "ListPoint" | "ReadPoint") => {
+            |peer| peer.replicated().is_some() || is_administrator(peer)
+        }
+        ("/weft.admin.v1.Data", "ShowPeer") => is_administrator,
         ("/weft.admin.v1.Data", "Write" | "NewVolumeKey" | "CheckFilter") => {
             |peer| matches!(peer.role(), Some(Role::Administrator | Role::VolumeOperator(_)))
         }

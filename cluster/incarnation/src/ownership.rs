@@ -169,6 +169,8 @@ pub struct Ownership {
     surrenders: Surrenders,
     /// Held by the one volume that has a store's changes in memory.
     adoptions: futures_util::lock::Mutex<()>,
+    /// The data that only a second site's old points keep, for the volumes that have such points.
+    pub(crate) point_bytes: RefCell<BTreeMap<VolumeId, u64>>,
 }
 
 impl Ownership {
@@ -182,6 +184,7 @@ impl Ownership {
             batcher: Batcher::new(Rc::clone(&parts.metadata), Rc::clone(&parts.env)),
             parts,
             tasks: RefCell::default(),
+            point_bytes: RefCell::default(),
             engines: RefCell::default(),
             salvages: salvage::Salvages::default(),
             surrenders: Surrenders::default(),

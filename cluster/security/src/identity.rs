@@ -237,7 +237,7 @@ impl Identity {
         if Some(claims.cluster) != trust.cluster {
             return Err(Denial::UnknownAuthority);
         }
-        let role = match &claims.subject {
+        let grant = match &claims.subject {
             subject if !is_registered(&trust, &claims) => {
                 if claims.version <= trust.version {
                     return Err(Denial::Revoked);
@@ -251,9 +251,13 @@ impl Identity {
                 None
             }
             Subject::Node(_) => None,
-            Subject::Credential(name) => Some(trust.credentials[name].role.clone()),
+            Subject::Credential(name) => Some(&trust.credentials[name]),
         };
-        Ok(Peer { claims, role })
+        Ok(Peer {
+            role: grant.map(|grant| grant.role.clone()),
+            replicated: Arc::new(grant.map(|grant| grant.replicated.clone()).unwrap_or_default()),
+            claims,
+        })
     }
 
     /// Checks that the peer's certificate has not expired.

@@ -1,9 +1,11 @@
 //! The authenticated identity of a connection's peer, and the access checks for gRPC calls.
 
+use std::collections::BTreeSet;
 use std::fmt;
+use std::sync::Arc;
 
-use weft_proto::id::NodeId;
-use weft_state::security::{PublicKey, Role, Subject};
+use weft_proto::id::{NodeId, VolumeId};
+use weft_state::security::{PublicKey, REPLICATION_ROLE, Role, Subject};
 
 use crate::{Claims, Denial};
 
@@ -12,6 +14,8 @@ use crate::{Claims, Denial};
 pub struct Peer {
     pub(crate) claims: Claims,
     pub(crate) role: Option<Role>,
+    /// Empty unless the peer is a second site.
+    pub(crate) replicated: Arc<BTreeSet<VolumeId>>,
 }
 
 impl Peer {
@@ -30,6 +34,13 @@ impl Peer {
         self.role.as_ref()
     }
 
+    /// Returns the volumes that a second site may replicate, or `None` if the peer is no second site.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn replicated(&self) -> Option<&BTreeSet<VolumeId>> {
+        Some(&*self.replicated).filter(|volumes| !volumes.is_empty())
+    }
+
     /// Returns the claims of the peer's certificate.
     #[must_use]
     pub fn claims(&self) -> &Claims {
@@ -40,6 +51,9 @@ impl Peer {
 impl fmt::Display for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.role {
+            Some(_) if self.replicated().is_some() => {
+                write!(f, "{} ({REPLICATION_ROLE})", self.claims.subject)
+            }
             Some(role) => write!(f, "{} ({})", self.claims.subject, role.label()),
             None => self.claims.subject.fmt(f),
         }
@@ -65,6 +79,16 @@ impl Access {
     pub fn role(&self) -> Option<&Role> {
         match self {
             Self::Peer(peer) => peer.role(),
+            _ => None,
+        }
+    }
+
+    /// Returns [`Peer::replicated`] of a caller with a certificate.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn replicated(&self) -> Option<&BTreeSet<VolumeId>> {
+        match self {
+            Self::Peer(peer) => peer.replicated(),
             _ => None,
         }
     }

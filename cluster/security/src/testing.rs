@@ -86,6 +86,7 @@ impl TestCluster {
             role,
             lifetime_seconds: HOUR,
             renews: true,
+            replicated: Default::default(),
         };
         self.change(|trust| drop(trust.credentials.insert(name.to_owned(), grant)));
         self.sign(

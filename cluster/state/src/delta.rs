@@ -114,6 +114,7 @@ impl ClusterMap {
             stop_reservation: self.stop_reservation.clone(),
             shutdown: self.shutdown.clone(),
             selections: self.selections.clone(),
+            peers: self.peers.clone(),
             is_partial: self.is_partial,
             uptime: self.uptime,
             scan_sets_due: self.scan_sets_due.clone(),

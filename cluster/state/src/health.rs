@@ -10,6 +10,7 @@ mod fitness;
 mod nodes;
 mod pools;
 mod protection;
+mod replication;
 mod restricted;
 mod secrets;
 mod security;
@@ -221,6 +222,7 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
     services::check_filters(map, reports, &mut found);
     services::check_schedules(map, unix_now, &mut found);
     backups::check(map, reports, unix_now, &mut found);
+    replication::check(map, reports, unix_now, &mut found);
     drives::check(map, reports, |drive| Some(state.used_mib(drive)), &mut found);
     nodes::check_nodes(map, reports, unix_now, &mut found);
     nodes::check_agents(map, reports, &mut found);

@@ -264,6 +264,8 @@ features! {
         SharedReserve,
         /// The scan set of a small drive that is nearly full is the whole drive.
         WholeScanSets,
+        /// Volumes are replicated between two clusters, and a credential can be limited to that.
+        Replication,
     }
 }
 
@@ -298,6 +300,12 @@ impl Command {
         // No `_` arm: each new command has to state its level.
         match self {
             Self::Consented(_) | Self::Service(ServiceCommand::Gap(_)) => Feature::Protection.level(),
+            Self::Service(ServiceCommand::Replication(_)) | Self::Security(SecurityCommand::SetReplicated { .. }) => {
+                Feature::Replication.level()
+            }
+            Self::Security(SecurityCommand::AddCredential { grant, .. }) if !grant.replicated.is_empty() => {
+                Feature::Replication.level()
+            }
             Self::Surrender { .. } => Feature::Surrender.level(),
             Self::Shutdown(_) => Feature::Shutdown.level(),
             Self::ConfirmWithdrawal { .. } => Feature::Withdrawals.level(),

@@ -300,7 +300,7 @@ impl ClusterState {
             Command::ResizeVolume { volume, size_bytes } => self.resize_volume(volume, size_bytes),
             Command::RenameVolume { volume, name } => self.rename_volume(volume, name),
             Command::DeleteVolume { volume } => {
-                self.check_changeable(volume)?;
+                self.check_allows_unless_gone(volume, Operation::Write)?;
                 self.delete_volume(volume)
             }
             Command::FinishDelete {

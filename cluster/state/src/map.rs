@@ -107,6 +107,10 @@ pub struct ClusterMap {
     /// The adapters that are managed over the network, by name. Level 7.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub adapters: BTreeMap<String, crate::adapters::ManagedAdapter>,
+    /// The node that runs the replications from each peer, by the peer's name. Level 8.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub peers: BTreeMap<String, NodeId>,
 }
 
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -141,6 +145,7 @@ impl Default for ClusterMap {
             stop_reservation: None,
             shutdown: None,
             selections: BTreeMap::new(),
+            peers: BTreeMap::new(),
         }
     }
 }

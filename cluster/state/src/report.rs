@@ -108,6 +108,10 @@ pub struct AgentStatus {
     /// The names of the backup repositories in the agent's configuration.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub repositories: BTreeSet<String>,
+    /// The names of the peers in the agent's configuration.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub peers: BTreeSet<String>,
     /// The filters in the agent's binary.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub filters: BTreeSet<weft_proto::filter::FilterId>,
@@ -270,6 +274,10 @@ pub struct VolumeReport {
     /// The last attempt to flatten the clone has failed.
     #[serde(skip_serializing_if = "crate::map::is_default")]
     pub is_flatten_stalled: bool,
+    /// The data that only a second site's points keep, once that site has stopped replacing the points.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub point_bytes: Option<u64>,
     /// Bytes written to each tier in this epoch. Zero without a fast pool.
     #[serde(skip_serializing_if = "crate::map::is_default")]
     pub written: TierWrites,

@@ -252,11 +252,15 @@ impl ClusterState {
             }
         }
         let changed = state != volume.salvage;
+        let is_salvaged = marks_snapshots && state.answered != volume.salvage.answered;
         marks_snapshots &= changed
             && volume.services.kind().allows(Operation::Change)
             && self.map.supports(Feature::SalvagedSnapshots);
         let volume = self.volume_mut(id)?;
         volume.salvage = state;
+        if is_salvaged {
+            volume.services.distrust_replica_contents();
+        }
         for snapshot in volume.services.snapshots.values_mut() {
             snapshot.may_lack_blocks |= marks_snapshots;
         }

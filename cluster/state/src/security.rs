@@ -16,7 +16,7 @@ use std::fmt;
 use crate::time::{Deadlines, SKEW_SECONDS_MAX};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_proto::id::{ClusterId, NodeId, PoolId};
+use weft_proto::id::{ClusterId, NodeId, PoolId, VolumeId};
 
 pub use admission::{ATTACHMENTS_PER_NODE_MAX, HOSTS_PER_VOLUME_MAX, VOLUMES_PER_NODE_MAX};
 pub use commands::{SecurityCommand, check_lifetime};
@@ -206,6 +206,28 @@ pub struct Grant {
     pub lifetime_seconds: u64,
     /// Whether the holder may renew the certificate.
     pub renews: bool,
+    /// The volumes that a second site may replicate with this credential, which may do nothing else. The role is then a
+    /// volume operator without pools, so a release that does not know this field grants nothing. Level 8.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub replicated: BTreeSet<VolumeId>,
+}
+
+/// The name of the role of a second site's credential, in JSON and messages.
+#[doc(hidden)]
+pub const REPLICATION_ROLE: &str = "replication";
+
+impl Grant {
+    /// Returns the name of the credential's role in JSON and messages.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn role_label(&self) -> &'static str {
+        if self.replicated.is_empty() {
+            self.role.label()
+        } else {
+            REPLICATION_ROLE
+        }
+    }
 }
 
 /// A join token, which lets one node join the cluster.

@@ -14,6 +14,8 @@ mod holds;
 mod keys;
 mod lease;
 mod qos;
+#[doc(hidden)]
+pub mod replication;
 mod reservations;
 mod schedule;
 mod selections;
@@ -129,6 +131,10 @@ pub struct Services {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "crate::map::is_default")]
     pub flattening: Flattening,
+    /// The volume's part in a replication to or from another site. Level 8.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replication: Option<Box<replication::Replication>>,
 }
 
 impl Services {
@@ -155,6 +161,9 @@ impl Services {
         // A root may lag behind the end of an import, and a recovered volume must not be deleted as a leftover.
         services.filling = None;
         services.backups.clear();
+        if let Some(record) = &mut services.replication {
+            record.keep_only_role();
+        }
         // A recovery starts with a new pass.
         services.store = services.store.map(|_| Store::default());
         services.sharing = Sharing {
@@ -320,6 +329,9 @@ pub enum ServiceCommand {
     /// Starts or stops the work that closes a gap in a volume's protection. The leader proposes it. Level 8.
     #[doc(hidden)]
     Gap(GapCommand),
+    /// Changes a replication, or takes one of its steps. Level 8.
+    #[doc(hidden)]
+    Replication(replication::ReplicationCommand),
 }
 
 impl From<ServiceCommand> for Command {
@@ -371,6 +383,7 @@ impl ServiceCommand {
             | Self::SetAdapter { .. }
             | Self::Backup(_)
             | Self::Gap(_)
+            | Self::Replication(_)
             | Self::SetPoolCompression { .. }
             | Self::SetClusterKey { .. }
             | Self::CreateEncrypted { .. } => Acts::AsAdministrator,
@@ -392,6 +405,7 @@ impl ServiceCommand {
             Self::Hold(command) => command.sender(),
             Self::Fill(command) => command.sender(),
             Self::Dedup(command) => command.sender(),
+            Self::Replication(command) => command.sender(),
             Self::Backup(
                 BackupCommand::Track { .. } | BackupCommand::Assign { .. } | BackupCommand::Record { .. },
             ) => None,
@@ -490,6 +504,7 @@ impl ClusterState {
             C::Dedup(command) => self.change_dedup(command),
             C::SetExtraOptions { volume, chosen } => self.set_extra_options(volume, &chosen),
             C::Gap(command) => self.close_gap(command),
+            C::Replication(command) => self.change_replication(command),
         }
     }
 

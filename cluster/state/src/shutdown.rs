@@ -16,6 +16,7 @@ use weft_proto::id::{IncarnationId, NodeId};
 
 use crate::map::{Drive, DriveHome, Node, NodeState};
 use crate::report::Reports;
+use crate::services::replication::ReplicationCommand;
 use crate::services::{FillCommand, HoldCommand, ServiceCommand};
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply};
 
@@ -103,7 +104,14 @@ impl ClusterMap {
                 | ServiceCommand::Clone { .. }
                 | ServiceCommand::CreateEncrypted { .. }
                 | ServiceCommand::Hold(HoldCommand::Add { .. })
-                | ServiceCommand::Fill(FillCommand::Begin { .. }),
+                | ServiceCommand::Fill(FillCommand::Begin { .. })
+                | ServiceCommand::Replication(
+                    ReplicationCommand::Add(_)
+                    | ReplicationCommand::Sync { .. }
+                    | ReplicationCommand::Demote { .. }
+                    | ReplicationCommand::Promote { .. }
+                    | ReplicationCommand::Take { .. },
+                ),
             ) => self.check_running(),
             _ => Ok(()),
         }

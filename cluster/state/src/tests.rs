@@ -3,7 +3,7 @@
 pub(crate) mod led;
 mod level;
 mod ownership;
-mod random;
+pub(crate) mod random;
 mod rebuild;
 mod scale;
 mod space;

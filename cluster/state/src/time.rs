@@ -16,6 +16,7 @@ use weft_proto::id::NodeId;
 
 use crate::map::NodeState;
 use crate::report::Reports;
+use crate::services::replication::ReplicationCommand;
 use crate::services::{HoldCommand, ServiceCommand};
 use crate::{ClusterMap, Command};
 
@@ -78,7 +79,13 @@ impl Command {
         };
         for command in commands {
             match command {
-                Self::StartScrub { at, .. } | Self::Service(ServiceCommand::Trash { at, .. }) => *at = time,
+                Self::StartScrub { at, .. }
+                | Self::Service(
+                    ServiceCommand::Trash { at, .. }
+                    | ServiceCommand::Replication(
+                        ReplicationCommand::Take { at, .. } | ReplicationCommand::Demote { at, .. },
+                    ),
+                ) => *at = time,
                 Self::Service(
                     ServiceCommand::CreateSnapshot(new)
                     | ServiceCommand::Hold(HoldCommand::Create { new, .. }),

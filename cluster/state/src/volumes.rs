@@ -155,7 +155,7 @@ impl ClusterState {
     }
 
     pub(super) fn resize_volume(&mut self, id: VolumeId, size_bytes: u64) -> Result<Reply, Refusal> {
-        let volume = self.volume_for(id, Operation::Change)?;
+        let volume = self.volume_for(id, Operation::Write)?;
         for geometry in [volume.geometry].into_iter().chain(volume.next_geometry) {
             self.check_size(size_bytes, geometry)?;
         }

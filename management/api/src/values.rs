@@ -324,7 +324,8 @@ choice!(
     [
         ("administrator", RoleSpec::Administrator),
         ("read-only", RoleSpec::ReadOnly),
-        ("volume-operator", RoleSpec::VolumeOperator(Vec::new()))
+        ("volume-operator", RoleSpec::VolumeOperator(Vec::new())),
+        ("replication", RoleSpec::Replication(Vec::new()))
     ]
 );
 choice!(DhGroup(Group), Group::ALL.map(|group| (group.name(), group)));

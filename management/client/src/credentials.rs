@@ -1,13 +1,16 @@
 //! Credentials and join tokens.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_proto::id::VolumeId;
 use weft_security::{Credential, JoinToken, Key, fingerprint};
 use weft_state::security::{Grant, Holder, Role, SecurityCommand, TrustList};
-use weft_state::{ClusterMap, Command};
+use weft_state::{ClusterMap, Command, Feature};
 
+use crate::volume::volume_named;
 use crate::{Client, Error, Result, validate, view};
 
 /// The role of a new credential.
@@ -19,6 +22,8 @@ pub enum RoleSpec {
     ReadOnly,
     /// May manage the volumes of the pools with these names.
     VolumeOperator(Vec<String>),
+    /// May take and read the points of the volumes with these names, as a second site does, and nothing else.
+    Replication(Vec<String>),
 }
 
 /// A registered credential.
@@ -26,10 +31,12 @@ pub enum RoleSpec {
 pub struct CredentialInfo {
     /// The credential's name. The event history records the holder's changes under this name.
     pub name: String,
-    /// `administrator`, `read-only` or `volume-operator`.
+    /// `administrator`, `read-only`, `volume-operator` or `replication`.
     pub role: &'static str,
     /// The pools of a volume operator.
     pub pools: Vec<String>,
+    /// The volumes that a second site may replicate.
+    pub volumes: Vec<String>,
     /// When the credential's latest certificate expires, in seconds since 1970.
     pub expires_at: Option<u64>,
     /// Whether the credential is renewed while it is in use.
@@ -56,7 +63,12 @@ impl CredentialInfo {
         let certificate = grant.holder.certificate.as_ref();
         Self {
             name: name.to_owned(),
-            role: grant.role.label(),
+            role: grant.role_label(),
+            volumes: grant
+                .replicated
+                .iter()
+                .filter_map(|id| Some(map.volumes.get(id)?.name.clone()))
+                .collect(),
             pools: match &grant.role {
                 Role::VolumeOperator(pools) => pools.iter().map(|pool| view::pool_name(map, *pool)).collect(),
                 _ => Vec::new(),
@@ -67,6 +79,16 @@ impl CredentialInfo {
             fingerprint: fingerprint(&grant.holder.key.0),
         }
     }
+}
+
+fn replicated_volumes(map: &ClusterMap, names: &[String]) -> Result<BTreeSet<VolumeId>> {
+    map.require(Feature::Replication)?;
+    if names.is_empty() {
+        return Err(Error::invalid(
+            "a credential for replication needs at least one volume",
+        ));
+    }
+    names.iter().map(|name| Ok(volume_named(map, name)?.id)).collect()
 }
 
 impl Client {
@@ -126,6 +148,11 @@ impl Client {
                 RoleSpec::VolumeOperator(pools) => {
                     Role::VolumeOperator(pools.iter().map(pool).collect::<Result<_>>()?)
                 }
+                RoleSpec::Replication(_) => Role::VolumeOperator(BTreeSet::new()),
+            },
+            replicated: match role {
+                RoleSpec::Replication(volumes) => replicated_volumes(&map, volumes)?,
+                _ => BTreeSet::new(),
             },
             lifetime_seconds: lifetime.as_secs(),
             renews,
@@ -142,6 +169,25 @@ impl Client {
         let (map, trust) = self.trust_list().await?;
         let info = |(name, grant): (&String, _)| CredentialInfo::new(&map, name, grant);
         Ok(trust.credentials.iter().map(info).collect())
+    }
+
+    /// Replaces the volumes that a second site may replicate with its credential.
+    ///
+    /// # Errors
+    /// `Refused` if the credential has another role.
+    pub async fn set_credential_volumes(&self, name: &str, volumes: &[String]) -> Result<CredentialInfo> {
+        let (map, trust) = self.trust_list().await?;
+        let grant = trust.credentials.get(name);
+        let mut grant = grant
+            .cloned()
+            .ok_or_else(|| Error::not_found("credential", name, trust.credentials.keys()))?;
+        grant.replicated = replicated_volumes(&map, volumes)?;
+        let set = SecurityCommand::SetReplicated {
+            name: name.to_owned(),
+            volumes: grant.replicated.clone(),
+        };
+        self.propose(Command::Security(set)).await?;
+        Ok(CredentialInfo::new(&map, name, &grant))
     }
 
     /// Revokes a credential. The connections that use the credential are closed.

@@ -471,15 +471,15 @@ impl grpc::metadata_server::Metadata for ClientService {
                     .shared
                     .read(|state| rights::check_query(state, &origin.access, query));
                 checked.map_err(|denial| origin.refuse(&denial))?;
-                let mut answer = match query {
+                let answer = match query {
                     Query::Map if request.without_volumes => {
                         Answer::Map(Box::new(self.shared.read(|state| state.map.without_volumes())))
                     }
                     query => self.answer(query),
                 };
-                if let Some(role) = origin.access.role() {
-                    answer = self.shared.read(|state| rights::redact(state, role, answer));
-                }
+                let answer = self
+                    .shared
+                    .read(|state| rights::redact(state, &origin.access, answer));
                 grpc::query_reply::Result::Answer(envelope::seal(Kind::QUERY, &answer))
             }
             Err(redirected) => grpc::query_reply::Result::Redirect(self.redirect(redirected, hearsay)),

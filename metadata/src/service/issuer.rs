@@ -99,6 +99,7 @@ impl Issuer {
             role: Role::Administrator,
             lifetime_seconds: CREDENTIAL_LIFETIME_SECONDS,
             renews: true,
+            replicated: Default::default(),
         };
         async move {
             self.commit(SecurityCommand::AddCredential { name, grant }, Some(actor))

@@ -36,7 +36,10 @@ pub(super) fn check_proposal(
     let may = |peer: &Peer| match (proposed, peer.node(), peer.role()) {
         (_, Some(node), _) if !map.nodes.contains_key(&node) => false,
         (Proposed::Command(command), Some(node), _) => map.node_may(node, command),
-        (Proposed::Command(command), _, Some(role)) => map.role_may(role, command),
+        (Proposed::Command(command), _, Some(role)) => match peer.replicated() {
+            Some(granted) => command.is_open_to_second_site(granted),
+            None => map.role_may(role, command),
+        },
         (Proposed::Bands(request), Some(node), _) => {
             map.may_act_as_owner(node, request.volume, request.epoch)
         }
@@ -106,10 +109,14 @@ pub(super) fn check_query(state: &ClusterState, access: &Access, query: Query) -
     access.require(may, what)
 }
 
-/// Removes from `answer` what the holder of a credential with `role` may not see.
-pub(super) fn redact(state: &ClusterState, role: &Role, answer: Answer) -> Answer {
+/// Removes from `answer` what the holder of a credential may not see.
+pub(super) fn redact(state: &ClusterState, access: &Access, answer: Answer) -> Answer {
+    let Some(role) = access.role() else { return answer };
     match (answer, role) {
-        (Answer::Map(map), _) => Answer::Map(Box::new(map.as_seen_by(role))),
+        (Answer::Map(map), _) => Answer::Map(Box::new(match access.replicated() {
+            Some(granted) => map.as_seen_by_second_site(granted),
+            None => map.as_seen_by(role),
+        })),
         (Answer::Status(mut status), Role::VolumeOperator(pools)) => {
             status.pools.retain(|pool, _| pools.contains(pool));
             Answer::Status(status)

@@ -25,6 +25,8 @@ pub(crate) enum RoleName {
     ReadOnly,
     /// May manage the volumes of the pools in --pool, and nothing else.
     VolumeOperator,
+    /// May replicate the volumes in --volume to a second site, and nothing else.
+    Replication,
 }
 
 /// `weft credential …`
@@ -40,6 +42,9 @@ pub(crate) enum CredentialCommand {
         /// A pool whose volumes a volume operator may manage. May be repeated.
         #[arg(long, value_delimiter = ',')]
         pool: Vec<String>,
+        /// A volume that a second site may replicate. May be repeated.
+        #[arg(long, value_delimiter = ',')]
+        volume: Vec<String>,
         /// The file to create. The default is NAME.pem.
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
@@ -52,6 +57,14 @@ pub(crate) enum CredentialCommand {
     },
     /// List the credentials.
     List,
+    /// Replace the volumes that a second site may replicate with its credential.
+    Set {
+        /// Credential name.
+        name: String,
+        /// A volume that the second site may replicate. May be repeated.
+        #[arg(long, value_delimiter = ',', required = true)]
+        volume: Vec<String>,
+    },
     /// Revoke a credential, and close its connections.
     Revoke {
         /// Credential name.
@@ -135,11 +148,18 @@ impl Session {
                 name,
                 role,
                 pool,
+                volume,
                 out,
                 lifetime,
                 no_renew,
             } => {
+                if (role == RoleName::Replication) == volume.is_empty() {
+                    return Err(usage(
+                        "--role replication needs --volume, and no other role has volumes",
+                    ));
+                }
                 let role = match (role, pool.is_empty()) {
+                    (RoleName::Replication, true) => RoleSpec::Replication(volume),
                     (RoleName::Administrator, true) => RoleSpec::Administrator,
                     (RoleName::ReadOnly, true) => RoleSpec::ReadOnly,
                     (RoleName::VolumeOperator, false) => RoleSpec::VolumeOperator(pool),
@@ -152,7 +172,7 @@ impl Session {
                     .await?;
             }
             CredentialCommand::List => {
-                let header = ["NAME", "ROLE", "POOLS", "EXPIRES", "RENEWS", "KEY"];
+                let header = ["NAME", "ROLE", "POOLS", "EXPIRES", "RENEWS", "KEY", "VOLUMES"];
                 self.output
                     .rows(&header, &self.client.credentials().await?, |own| {
                         vec![
@@ -162,8 +182,15 @@ impl Session {
                             expiry(own.expires_at),
                             if own.renews { "yes" } else { "no" }.to_owned(),
                             own.fingerprint.clone(),
+                            or_dash((!own.volumes.is_empty()).then(|| own.volumes.join(","))),
                         ]
                     });
+            }
+            CredentialCommand::Set { name, volume } => {
+                self.output.one(
+                    &self.client.set_credential_volumes(&name, &volume).await?,
+                    |own| format!("credential {name} may replicate {}\n", own.volumes.join(", ")),
+                );
             }
             CredentialCommand::Revoke { name } => {
                 let revoked = self.client.revoke_credential(&name).await?;

@@ -144,6 +144,7 @@ impl Ownership {
                 written: volume.engine.tier_writes(),
                 flattened_bytes: volume.engine.flattened_bytes(),
                 is_flatten_stalled: volume.engine.flatten_obstacle().is_some(),
+                point_bytes: self.point_bytes.borrow().get(id).copied(),
                 ..VolumeReport::default()
             };
             report.volumes.insert(*id, volume);

@@ -4,6 +4,7 @@
 //! Each service has a task that lives as long as the engine serves. No task is ever cancelled, since a task may be in the
 //! middle of a checkpoint.
 
+mod points;
 mod sharing;
 mod store;
 
@@ -125,6 +126,7 @@ impl Ownership {
         self.spawn(served.clone().follow_sharing());
         self.spawn(served.clone().run_passes());
         self.spawn(served.clone().follow_compression());
+        self.spawn(served.clone().count_old_points());
         self.spawn(served.follow_key());
     }
 }

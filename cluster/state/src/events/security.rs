@@ -36,6 +36,14 @@ pub(super) fn between(before: &TrustList, after: &TrustList, map: &ClusterMap, u
         let new = after.credentials.get(name);
         match new.filter(|new| new.holder.key == old.holder.key) {
             None => add("credential_revoked", "credential", name, "was revoked"),
+            Some(new) if old.replicated != new.replicated => {
+                add(
+                    "credential_changed",
+                    "credential",
+                    name,
+                    "may now replicate other volumes",
+                );
+            }
             Some(new) if old.holder.certificate.is_some() && old != new => {
                 add("credential_renewed", "credential", name, "was renewed");
             }
@@ -45,7 +53,7 @@ pub(super) fn between(before: &TrustList, after: &TrustList, map: &ClusterMap, u
     for (name, new) in &after.credentials {
         let old = before.credentials.get(name);
         if old.is_none_or(|old| old.holder.key != new.holder.key) {
-            let predicate = format!("was created with the role {}", new.role.label());
+            let predicate = format!("was created with the role {}", new.role_label());
             add("credential_created", "credential", name, &predicate);
         }
     }

@@ -3,13 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ClusterMap;
+use crate::services::replication::Replication;
 use crate::services::{BackupSchedule, Services, Snapshot, format_interval};
 
 /// Returns the kind and the predicate of each event that leads from `old` to `new`.
 pub(super) fn changes(map: &ClusterMap, old: &Services, new: &Services) -> Vec<(&'static str, String)> {
     let mut events = Vec::new();
-    let is_recorded =
-        |snapshot: &Snapshot| snapshot.schedule.is_none() && !snapshot.is_temporary && new.store.is_none();
+    let is_recorded = |snapshot: &Snapshot| {
+        snapshot.schedule.is_none()
+            && !snapshot.is_temporary
+            && snapshot.point.is_none()
+            && new.store.is_none()
+    };
     for (id, snapshot) in &new.snapshots {
         let name = &snapshot.name;
         let Some(before) = old.snapshots.get(id) else {
@@ -79,6 +84,10 @@ pub(super) fn changes(map: &ClusterMap, old: &Services, new: &Services) -> Vec<(
         events.extend((before != after).then(|| schedule_change(*every, after)));
     }
     events.extend(backup_changes(&old.backup_schedules, &new.backup_schedules));
+    events.extend(replication_change(
+        old.replication.as_deref(),
+        new.replication.as_deref(),
+    ));
     match (old.base, new.base) {
         (None, Some(base)) => events.extend(map.base(&base).map(|(volume, snapshot)| {
             (
@@ -120,6 +129,47 @@ pub(super) fn changes(map: &ClusterMap, old: &Services, new: &Services) -> Vec<(
         _ => {}
     }
     events
+}
+
+fn replication_change(
+    old: Option<&Replication>,
+    new: Option<&Replication>,
+) -> Option<(&'static str, String)> {
+    let name = &new.or(old)?.group;
+    let Some((old, new)) = old.zip(new) else {
+        return Some(match new {
+            Some(_) => (
+                "replication_created",
+                format!("is a replica in replication {name}"),
+            ),
+            None => ("replication_deleted", format!("has left replication {name}")),
+        });
+    };
+    let plan = &new.plan;
+    Some(match (&old.replica, &new.replica) {
+        (None, Some(_)) => (
+            "replication_demoted",
+            format!("was demoted in replication {name}"),
+        ),
+        (Some(_), None) => (
+            "replication_promoted",
+            format!("was promoted in replication {name}"),
+        ),
+        _ if old.plan == *plan => return None,
+        _ if plan.is_paused => ("replication_changed", format!("is paused in replication {name}")),
+        _ => {
+            let peer = plan.peer.as_deref().unwrap_or("none");
+            let every = format_interval(plan.every_seconds);
+            let limit = match plan.max_bytes_per_second {
+                0 => "no bandwidth limit".to_owned(),
+                rate => format!("at most {}/s", weft_proto::units::format_bytes(rate)),
+            };
+            (
+                "replication_changed",
+                format!("has the peer {peer}, the interval {every} and {limit} in replication {name}"),
+            )
+        }
+    })
 }
 
 /// Does [`changes`] for the backup schedules of a volume or a pool.

@@ -190,6 +190,9 @@ codes! {
     SystemDiskStalled = "system_disk_stalled", "nodes whose disk does not complete writes to the data directory";
     ClusterShutDown = "cluster_shut_down", "the cluster is shut down, and serves no volume until these servers have started again";
     NoWorkingMajority = "no_working_majority", "volumes can neither fail over nor get more space, because these voters do not work";
+    ReplicationFailing = "replication_failing", "replications that do not work";
+    ReplicationBehind = "replication_behind", "replications that have missed a recovery point";
+    ReplicationPointOld = "replication_point_old", "replications whose other site has stopped copying";
 }
 
 /// Collects findings, and groups them by code and severity.

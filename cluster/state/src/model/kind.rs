@@ -21,6 +21,8 @@ pub enum Kind {
     Deleting,
     /// The same for a volume in the trash or a store.
     Purging,
+    /// A volume that follows another site. Between two points its contents are half copied.
+    Replica,
 }
 
 /// What is done with a volume.
@@ -34,7 +36,7 @@ pub enum Operation {
     Provision,
     /// Owning, healing and scrubbing the volume, and reporting its health.
     Maintain,
-    /// Changing the volume's size, limits, labels or snapshots, writing to it through the control plane, and deleting it.
+    /// Changing the volume's limits, labels or snapshots.
     Change,
     /// Renaming the volume, and moving it to another pool.
     Move,
@@ -52,6 +54,12 @@ pub enum Operation {
     Trash,
     /// Restoring the volume from the trash, or purging it.
     Untrash,
+    /// Reading the volume's live contents through the control plane.
+    Read,
+    /// Writing to the volume through the control plane, resizing it, and deleting it.
+    Write,
+    /// Taking part in a replication, at either site.
+    Replicate,
 }
 
 impl Kind {
@@ -61,20 +69,23 @@ impl Kind {
     pub const fn allows(self, operation: Operation) -> bool {
         const Y: bool = true;
         const N: bool = false;
-        let [user, unfinished, trashed, store, deleting, purging] = match operation {
-            Operation::List      => [Y, Y, N, N, Y, N],
-            Operation::Count     => [Y, Y, Y, N, Y, N],
-            Operation::Provision => [Y, Y, N, N, N, N],
-            Operation::Maintain  => [Y, Y, Y, Y, N, N],
-            Operation::Change    => [Y, Y, Y, N, N, N],
-            Operation::Move      => [Y, N, Y, N, N, N],
-            Operation::Use       => [Y, N, N, N, N, N],
-            Operation::Export    => [Y, N, Y, N, N, N],
-            Operation::Schedule  => [Y, N, N, N, N, N],
-            Operation::Share     => [Y, N, Y, N, N, N],
-            Operation::Flatten   => [Y, N, N, N, N, N],
-            Operation::Trash     => [Y, N, N, N, N, N],
-            Operation::Untrash   => [N, N, Y, N, N, N],
+        let [user, unfinished, trashed, store, deleting, purging, replica] = match operation {
+            Operation::List      => [Y, Y, N, N, Y, N, Y],
+            Operation::Count     => [Y, Y, Y, N, Y, N, Y],
+            Operation::Provision => [Y, Y, N, N, N, N, Y],
+            Operation::Maintain  => [Y, Y, Y, Y, N, N, Y],
+            Operation::Change    => [Y, Y, Y, N, N, N, Y],
+            Operation::Read      => [Y, Y, Y, Y, N, N, N],
+            Operation::Write     => [Y, Y, Y, N, N, N, N],
+            Operation::Move      => [Y, N, Y, N, N, N, Y],
+            Operation::Use       => [Y, N, N, N, N, N, N],
+            Operation::Export    => [Y, N, Y, N, N, N, N],
+            Operation::Schedule  => [Y, N, N, N, N, N, N],
+            Operation::Share     => [Y, N, Y, N, N, N, Y],
+            Operation::Flatten   => [Y, N, N, N, N, N, Y],
+            Operation::Trash     => [Y, N, N, N, N, N, N],
+            Operation::Untrash   => [N, N, Y, N, N, N, N],
+            Operation::Replicate => [Y, N, N, N, N, N, Y],
         };
         match self {
             Self::User => user,
@@ -83,6 +94,7 @@ impl Kind {
             Self::Store => store,
             Self::Deleting => deleting,
             Self::Purging => purging,
+            Self::Replica => replica,
         }
     }
 }
@@ -98,6 +110,8 @@ impl Services {
             Kind::Trashed
         } else if self.filling.is_some() {
             Kind::Unfinished
+        } else if self.replica().is_some() {
+            Kind::Replica
         } else {
             Kind::User
         }
@@ -134,11 +148,27 @@ impl Volume {
         let name = &self.name;
         Err(Refusal::Conflict(match self.kind() {
             Kind::Deleting | Kind::Purging => return Err(Refusal::NoSuchVolume(self.id)),
-            Kind::User | Kind::Unfinished if operation == Operation::Untrash => {
+            Kind::User | Kind::Unfinished | Kind::Replica if operation == Operation::Untrash => {
                 format!("volume {name} is not in the trash")
             }
             Kind::User => format!("volume {name} does not allow this operation"),
             Kind::Trashed => format!("volume {name} is in the trash; run `weft trash restore {name}` first"),
+            Kind::Replica => {
+                let group = self
+                    .services
+                    .replication
+                    .as_ref()
+                    .map_or(name, |record| &record.group);
+                let way_out = match operation {
+                    Operation::Write | Operation::Trash => {
+                        format!("run `weft replication delete {group}` first")
+                    }
+                    _ => format!(
+                        "use one of its snapshots, or run `weft replication drill {group}` or `weft replication promote {group}`"
+                    ),
+                };
+                format!("volume {name} is a replica, which only the other site changes; {way_out}")
+            }
             Kind::Store => format!(
                 "{name} holds the shared blocks of its pool's volumes, and only Weft changes it; it goes after \
                  `weft pool set POOL --dedup off`"
@@ -175,9 +205,14 @@ impl ClusterState {
         Ok(volume)
     }
 
-    /// Checks that users may change the volume. A volume that is gone passes, since a repeated deletion must succeed.
+    /// Checks that users may change the volume.
     pub(crate) fn check_changeable(&self, id: VolumeId) -> Result<(), Refusal> {
+        self.check_allows_unless_gone(id, Operation::Change)
+    }
+
+    /// Checks that the volume allows `operation`. A volume that is gone passes, since a repeated deletion must succeed.
+    pub(crate) fn check_allows_unless_gone(&self, id: VolumeId, operation: Operation) -> Result<(), Refusal> {
         self.volume(id)
-            .map_or(Ok(()), |volume| volume.check_allows(Operation::Change))
+            .map_or(Ok(()), |volume| volume.check_allows(operation))
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use weft_proto::id::NodeId;
+use weft_proto::id::{NodeId, VolumeId};
 
 use super::{
     AUTHORITIES_MAX, Authority, AuthorityKey, CREDENTIALS_MAX, Certificate, Grant, Holder, LIFETIME_SECONDS,
@@ -12,12 +12,16 @@ use super::{
 use crate::command::NewNode;
 use crate::events::Sender;
 use crate::map::NodeState;
+use crate::model::Operation;
 use crate::{ClusterState, Feature, Refusal, Reply, invalid, names};
 
 /// The size of an uncompressed P-256 point.
 const P256_KEY_BYTES: usize = 65;
 /// The size of an Ed25519 key.
 const TOKEN_KEY_BYTES: usize = 32;
+
+/// The most volumes of a second site's credential. Every agent keeps a copy of the list.
+const REPLICATED_MAX: usize = 4096;
 
 /// Changes the trust list. Times count seconds since 1970, by the leader's clock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,6 +108,14 @@ pub enum SecurityCommand {
     SetNodeLifetime(u64),
     /// Records that all programs have the certificate of the authority that signs now. Level 7.
     ConfirmPrograms,
+    /// Replaces the volumes of a second site's credential. Level 8.
+    #[doc(hidden)]
+    SetReplicated {
+        /// The credential's name.
+        name: String,
+        /// The volumes that the second site may replicate.
+        volumes: BTreeSet<VolumeId>,
+    },
 }
 
 impl SecurityCommand {
@@ -188,6 +200,15 @@ impl ClusterState {
                 check_lifetime(seconds)?;
                 trust.node_lifetime_seconds = seconds;
             }
+            SecurityCommand::SetReplicated { name, volumes } => {
+                self.check_replicated(&volumes)?;
+                let grant = trust
+                    .credentials
+                    .get_mut(&name)
+                    .filter(|grant| !grant.replicated.is_empty());
+                let reason = "only a credential with the role replication has volumes";
+                grant.ok_or_else(|| invalid("credential", reason))?.replicated = volumes;
+            }
             SecurityCommand::ConfirmPrograms => {
                 trust.programs_authority = trust.authority().map_or(0, |current| current.number);
             }
@@ -238,6 +259,7 @@ impl ClusterState {
             role: Role::Administrator,
             lifetime_seconds,
             renews: true,
+            replicated: Default::default(),
         };
         self.add_credential(trust, name, grant)
     }
@@ -303,7 +325,15 @@ impl ClusterState {
         names::check(self.map.level, "name", &name)?;
         check_lifetime(grant.lifetime_seconds)?;
         let holder = new_holder(grant.holder.key)?;
-        if let Role::VolumeOperator(pools) = &grant.role {
+        if !grant.replicated.is_empty() {
+            self.check_replicated(&grant.replicated)?;
+            if grant.role != Role::VolumeOperator(BTreeSet::new()) {
+                return Err(invalid(
+                    "role",
+                    "a credential for replication has no other rights",
+                ));
+            }
+        } else if let Role::VolumeOperator(pools) = &grant.role {
             if pools.is_empty() {
                 return Err(invalid("pools", "a volume operator needs at least one"));
             }
@@ -323,6 +353,18 @@ impl ClusterState {
         }
         trust.credentials.insert(name, Grant { holder, ..grant });
         Ok(())
+    }
+
+    fn check_replicated(&self, volumes: &BTreeSet<VolumeId>) -> Result<(), Refusal> {
+        if !(1..=REPLICATED_MAX).contains(&volumes.len()) {
+            return Err(invalid(
+                "volumes",
+                &format!("1 to {REPLICATED_MAX} for one credential"),
+            ));
+        }
+        volumes
+            .iter()
+            .try_for_each(|id| self.volume_for(*id, Operation::Replicate).map(drop))
     }
 
     fn rotate(&self, trust: &mut TrustList, authority: Authority, now: u64) -> Result<(), Refusal> {

@@ -92,6 +92,9 @@ impl ClusterMap {
                 owns(&update.volume, &update.epoch)
             }
             Command::Service(ServiceCommand::Hold(command)) => self.runner_may(node, command),
+            Command::Service(ServiceCommand::Replication(command)) => {
+                self.replication_runner_may(node, command)
+            }
             Command::Service(ServiceCommand::Backup(BackupCommand::Record { runner, .. })) => *runner == node,
             Command::Service(command) => {
                 matches!(command.acts(), Acts::AsOwner(volume, epoch) if owns(&volume, &epoch))
@@ -204,6 +207,7 @@ impl ClusterMap {
             // Their errors may name any volume.
             self.repositories.clear();
             self.adapters.clear();
+            self.peers.clear();
             self.pools.retain(|pool, _| pools.contains(pool));
             self.volumes.retain(|_, volume| pools.contains(&volume.pool));
             let labels = self.volumes.values().map(|volume| &volume.services.labels);
@@ -290,6 +294,7 @@ fn is_administrators(command: &Command) -> bool {
                     | SecurityCommand::RemoveTokens(_)
                     | SecurityCommand::SetNodeLifetime(_)
                     | SecurityCommand::ConfirmPrograms
+                    | SecurityCommand::SetReplicated { .. }
             )
     )
 }

@@ -360,6 +360,7 @@ fn any_order_of_commands_and_removals_keeps_the_trust_list_usable() {
                         },
                         lifetime_seconds: 300,
                         renews: true,
+                        replicated: Default::default(),
                     };
                     SecurityCommand::AddCredential { name, grant }
                 }

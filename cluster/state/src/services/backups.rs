@@ -365,7 +365,7 @@ impl ClusterMap {
                 .services
                 .snapshots
                 .get(snapshot)
-                .is_some_and(|one| one.is_internal()),
+                .is_some_and(|one| one.is_of_transfer()),
         };
         command
             .volumes()
@@ -375,7 +375,7 @@ impl ClusterMap {
 }
 
 /// Makes a runner's message one bounded line.
-fn one_line(message: String) -> String {
+pub(super) fn one_line(message: String) -> String {
     let characters = message.chars().take(MESSAGE_CHARS_MAX);
     characters.map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
@@ -481,7 +481,7 @@ impl ClusterState {
                 .services
                 .snapshots
                 .values_mut()
-                .filter(|snapshot| snapshot.is_internal())
+                .filter(|snapshot| snapshot.is_of_transfer())
             {
                 snapshot.is_temporary |= prefix
                     .as_ref()

@@ -104,9 +104,16 @@ impl HoldCommand {
 }
 
 impl Snapshot {
-    /// Whether Weft has taken it for an export or a backup, and not for the user.
+    /// Whether Weft has taken the snapshot for an export, a backup or a replication, and not for the user.
     #[must_use]
     pub fn is_internal(&self) -> bool {
+        self.is_of_transfer() || self.point.is_some() && !self.is_diverged
+    }
+
+    /// Whether Weft has taken the snapshot for an export or a backup.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_of_transfer(&self) -> bool {
         self.is_temporary || is_backup_name(&self.name)
     }
 
@@ -243,7 +250,7 @@ impl ClusterState {
                     && one.holds.remove(&reader).is_some()
             }),
             HoldCommand::Retire { volume, snapshot } => self.release_snapshots(volume, |id, one| {
-                id == snapshot && !std::mem::replace(&mut one.is_temporary, true)
+                id == snapshot && one.point.is_none() && !std::mem::replace(&mut one.is_temporary, true)
             }),
         }
     }
@@ -332,10 +339,18 @@ impl ClusterState {
         for (id, snapshot) in &mut self.volume_mut(volume)?.services.snapshots {
             has_changed |= change(*id, snapshot);
         }
-        for id in Vec::from_iter(self.map.unused_temporary_snapshots(self.volume(volume)?)) {
+        has_changed |= self.delete_unused_snapshots(volume);
+        Ok(self.reply_to_change(has_changed))
+    }
+
+    /// Deletes the temporary snapshots of `volume` that nothing uses, and returns whether there were any.
+    pub(super) fn delete_unused_snapshots(&mut self, volume: VolumeId) -> bool {
+        let found = self.volume(volume).into_iter();
+        let mut has_changed = false;
+        for id in Vec::from_iter(found.flat_map(|found| self.map.unused_temporary_snapshots(found))) {
             has_changed |= self.delete_snapshot(volume, id).is_ok();
         }
-        Ok(self.reply_to_change(has_changed))
+        has_changed
     }
 }
 

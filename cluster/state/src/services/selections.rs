@@ -172,7 +172,7 @@ impl ClusterState {
         Ok(self.reply_to_change(has_changed))
     }
 
-    fn set_labels(&mut self, id: VolumeId, changes: &LabelChanges) -> Result<bool, Refusal> {
+    pub(super) fn set_labels(&mut self, id: VolumeId, changes: &LabelChanges) -> Result<bool, Refusal> {
         let former = &self.volume(id)?.services.labels;
         let new = labels::changed(former, changes);
         labels::check(&new).map_err(conflict)?;

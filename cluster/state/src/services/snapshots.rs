@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use weft_proto::id::{ClusterId, Epoch, SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
 
+use super::replication::PointId;
 use super::{Hold, Services, conflict};
 use crate::map::Volume;
 use crate::model::Operation;
@@ -69,9 +70,40 @@ pub struct Snapshot {
     /// An estimate of what the volume stored when the snapshot was taken, with its shared blocks and without parity. Level 8.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored_bytes: Option<u64>,
+    /// Set while the snapshot is a point of a replication. Level 8.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub point: Option<PointId>,
+    /// The snapshot was a demoted volume's final point, which the other site has never got. It stays when the point is retired.
+    /// Level 8.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_diverged: bool,
 }
 
 impl Snapshot {
+    /// Returns a snapshot that its owner has yet to take.
+    pub(super) fn requested(name: String, uuid: [u8; 16], created_at: u64, size_bytes: u64) -> Self {
+        Self {
+            name,
+            uuid,
+            created_at,
+            size_bytes,
+            state: SnapshotState::Requested,
+            group: None,
+            schedule: None,
+            allowed_hosts: BTreeSet::new(),
+            uptime: None,
+            holds: BTreeMap::new(),
+            is_temporary: false,
+            may_lack_blocks: false,
+            was_scheduled: false,
+            stored_bytes: None,
+            point: None,
+            is_diverged: false,
+        }
+    }
+
     /// Whether the snapshot can be read, cloned and reverted to.
     #[must_use]
     pub fn is_ready(&self) -> bool {
@@ -135,6 +167,12 @@ impl Services {
     pub fn snapshot_named(&self, name: &str) -> Option<(SnapshotId, &Snapshot)> {
         let found = self.snapshots.iter().find(|(_, snapshot)| snapshot.name == name);
         found.map(|(id, snapshot)| (*id, snapshot))
+    }
+
+    /// Adds a snapshot under the next number.
+    pub(super) fn add_snapshot(&mut self, snapshot: Snapshot) {
+        self.last_snapshot += 1;
+        self.snapshots.insert(SnapshotId(self.last_snapshot), snapshot);
     }
 
     /// Returns the services as a recovery restores them from a root.
@@ -223,27 +261,13 @@ impl ClusterState {
         let group = (uuids.len() > 1).then(|| u128::from_be_bytes(*first) as u64 >> 11);
         for (id, uuid) in &new.volumes {
             let volume = self.volume_mut(*id)?;
-            let snapshot = Snapshot {
-                may_lack_blocks: false,
-                name: new.name.clone(),
-                uuid: *uuid,
-                created_at: new.at,
-                size_bytes: volume.size_bytes,
-                state: SnapshotState::Requested,
+            let services = &mut volume.services;
+            services.add_snapshot(Snapshot {
                 group,
                 schedule: new.schedule,
-                was_scheduled: false,
-                stored_bytes: None,
-                allowed_hosts: BTreeSet::new(),
-                uptime: None,
-                holds: BTreeMap::new(),
                 is_temporary,
-            };
-            let services = &mut volume.services;
-            services.last_snapshot += 1;
-            services
-                .snapshots
-                .insert(SnapshotId(services.last_snapshot), snapshot);
+                ..Snapshot::requested(new.name.clone(), *uuid, new.at, volume.size_bytes)
+            });
             if let Some(schedule) = new.schedule.and_then(|every| services.schedules.get_mut(&every)) {
                 schedule.last_at = new.at;
             }
@@ -331,10 +355,10 @@ impl ClusterState {
     }
 
     pub(super) fn confirm_snapshot(&mut self, volume: VolumeId, id: SnapshotId) -> Reply {
-        match self
+        let before = self
             .snapshot_mut(volume, id)
-            .map(|snapshot| (snapshot.state, snapshot.group))
-        {
+            .map(|snapshot| (snapshot.state, snapshot.group));
+        let reply = match before {
             Some((SnapshotState::Recovered, _)) => {
                 self.advance((volume, id), SnapshotState::Ready, |_| true, SnapshotState::Ready)
             }
@@ -348,8 +372,10 @@ impl ClusterState {
                     SnapshotState::Ready,
                 )
             }
-            _ => Reply::Unchanged,
-        }
+            _ => return Reply::Unchanged,
+        };
+        self.follow_confirmed_point(volume, id, !matches!(before, Some((SnapshotState::Recovered, _))));
+        reply
     }
 
     /// The owner confirms a snapshot after a root that has it, so that root's usage covers the snapshot's data.
@@ -391,6 +417,7 @@ impl ClusterState {
         };
         let what = format!("snapshot {}@{}", volume.name, found.name);
         self.map.check_no_clones(id, Some(snapshot), &what)?;
+        self.map.check_not_recovery_point(volume, found)?;
         if found.is_ready() {
             found.check_not_held(&volume.name)?;
         }

@@ -57,6 +57,7 @@ impl ClusterState {
         if volume.kind() == Kind::Trashed {
             return Ok(Reply::Unchanged);
         }
+        volume.check_allows(Operation::Write)?;
         if !volume.allows(Operation::Trash) {
             return self.delete_volume(id);
         }

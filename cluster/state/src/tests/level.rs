@@ -272,6 +272,7 @@ fn each_feature_keeps_its_released_level() {
                 DeallocationSweep,
                 SharedReserve,
                 WholeScanSets,
+                Replication,
             ],
         ),
     ];

@@ -11,10 +11,10 @@ use super::super::{ClusterState, Level};
 use super::{Checked, geometry, new_volume};
 
 /// SplitMix64: a seed is all a failure needs to reproduce.
-struct Seeded(u64);
+pub(crate) struct Seeded(pub(crate) u64);
 
 impl Seeded {
-    fn next(&mut self) -> u64 {
+    pub(crate) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

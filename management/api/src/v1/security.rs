@@ -94,6 +94,20 @@ pub(super) fn operations() -> Vec<Operation> {
             create_credential,
         ),
         Operation::new(
+            "PATCH /credentials/{credential}",
+            "changeCredential",
+            &["credential set"],
+            "Replace the volumes that a second site may replicate with its credential",
+            async |call, patch: CredentialPatch| {
+                let volumes = Vec::from_iter(patch.volumes.into_iter().map(|name| name.0));
+                Ok(Json(
+                    call.client()
+                        .set_credential_volumes(&call["credential"], &volumes)
+                        .await?,
+                ))
+            },
+        ),
+        Operation::new(
             "DELETE /credentials/{credential}",
             "revokeCredential",
             &["credential revoke"],
@@ -274,10 +288,20 @@ struct NewCredential {
     /// The pools of a volume operator.
     #[serde(default)]
     pools: Vec<Name>,
+    /// The volumes that a second site may replicate.
+    #[serde(default)]
+    volumes: Vec<Name>,
     /// Default: 365 days.
     lifetime_seconds: Option<Lifetime>,
     /// Whether its use extends it. Default: true.
     renews: Option<bool>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct CredentialPatch {
+    /// The volumes that the second site may replicate.
+    volumes: Vec<Name>,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -289,7 +313,15 @@ struct CreatedCredential {
 }
 
 async fn create_credential(call: Call, new: NewCredential) -> Result<Json<CreatedCredential>> {
+    if matches!(new.role.0, RoleSpec::Replication(_)) == new.volumes.is_empty() {
+        return Err(Failure::conflict(
+            "the role replication needs `volumes`, and no other role has any",
+        ));
+    }
     let role = match (new.role.0, new.pools.is_empty()) {
+        (RoleSpec::Replication(_), true) => {
+            RoleSpec::Replication(new.volumes.into_iter().map(|name| name.0).collect())
+        }
         (RoleSpec::VolumeOperator(_), false) => {
             RoleSpec::VolumeOperator(new.pools.into_iter().map(|pool| pool.0).collect())
         }

@@ -58,7 +58,7 @@ impl Backups {
                 .services
                 .snapshots
                 .values()
-                .any(|other| other.is_internal() && !other.is_temporary)
+                .any(|other| other.is_of_transfer() && !other.is_temporary)
             {
                 observer.note("the volume has backups in another repository; if this was meant to be that one, check that its disk is mounted");
             }

@@ -48,7 +48,8 @@ fn identify(identity: &Identity, usage: &SharedUsage) -> Result<Access, Denial> 
         let caller = &lock(usage).caller;
         (Arc::clone(&caller.chain), caller.peer.clone())
     };
-    if let Some(peer) = known.filter(|peer| recheck(identity, peer).is_ok()) {
+    // The volumes of a second site's credential can change while its connection lasts.
+    if let Some(peer) = known.filter(|peer| peer.replicated().is_none() && recheck(identity, peer).is_ok()) {
         return Ok(Access::Peer(peer));
     }
     let access = identity.access(&chain)?;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use weft_proto::band::Geometry;
 use weft_proto::dedup::STORE_BYTES;
-use weft_proto::id::{Epoch, PoolId, SnapshotId, VolumeId};
+use weft_proto::id::{Epoch, PoolId, VolumeId};
 use weft_proto::units::BLOCK_BYTES;
 
 use super::{Obstacle, PassResult, Sharing, Store};
@@ -13,7 +13,7 @@ use crate::command::NewVolume;
 use crate::events::Sender;
 use crate::map::{Presentation, Volume};
 use crate::model::{Kind, Operation, Promises};
-use crate::services::{Acts, Base, ServiceCommand, Snapshot, SnapshotState, conflict};
+use crate::services::{Acts, Base, ServiceCommand, Snapshot, conflict};
 use crate::working_set::mix;
 use crate::{ClusterState, Command, Refusal, Reply, invalid};
 
@@ -361,26 +361,9 @@ impl ClusterState {
         store.done_bytes = 0;
         store.last = Some(result);
         let services = &mut self.volume_mut(id)?.services;
-        services.last_snapshot += 1;
-        let snapshot = Snapshot {
-            may_lack_blocks: false,
-            was_scheduled: false,
-            stored_bytes: None,
-            name: format!("pass-{}", services.last_snapshot),
-            uuid,
-            created_at: result.started_at.saturating_add(result.seconds),
-            size_bytes: STORE_BYTES,
-            state: SnapshotState::Requested,
-            group: None,
-            schedule: None,
-            allowed_hosts: Default::default(),
-            uptime: None,
-            holds: Default::default(),
-            is_temporary: false,
-        };
-        services
-            .snapshots
-            .insert(SnapshotId(services.last_snapshot), snapshot);
+        let name = format!("pass-{}", services.last_snapshot + 1);
+        let created_at = result.started_at.saturating_add(result.seconds);
+        services.add_snapshot(Snapshot::requested(name, uuid, created_at, STORE_BYTES));
         Ok(self.reply_to_change(true))
     }
 

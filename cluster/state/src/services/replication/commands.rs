@@ -1,0 +1,280 @@
+//! The commands of replication, and who may send each.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{ClusterId, NodeId, VolumeId};
+
+use super::{Cycle, PointId};
+use crate::command::NewVolume;
+use crate::events::Sender;
+use crate::labels::Labels;
+use crate::services::{PartialQos, Qos, ServiceCommand, WrappedKey};
+use crate::{ClusterMap, ClusterState, Command, Refusal, Reply};
+
+/// A volume that is created as a replica.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "as in `Replication`")]
+pub struct NewReplica {
+    pub new: NewVolume,
+    pub key: Option<WrappedKey>,
+    pub group: String,
+    pub lineage: [u8; 16],
+    pub partner: ClusterId,
+    pub every_seconds: u64,
+}
+
+/// The values of a [`Plan`](super::Plan) to change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "as in `Plan`")]
+pub struct PlanChange {
+    pub peer: Option<String>,
+    pub every_seconds: Option<u64>,
+    pub max_bytes_per_second: Option<u64>,
+    pub is_paused: Option<bool>,
+}
+
+/// What a replica takes from its source at the end of a cycle.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "as in `Services` and `Replication`")]
+pub struct Finished {
+    pub labels: Labels,
+    pub qos: Qos,
+    pub qos_ceiling: PartialQos,
+    pub term: u64,
+}
+
+/// How a runner's attempt has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome {
+    /// The other site has nothing to copy.
+    Idle,
+    /// The other site is demoted at this point, which the group has.
+    Final(PointId),
+    /// The attempt has failed for this reason.
+    Failed(String),
+}
+
+/// A change of replication. `seed` is random, and yields the UUIDs of the new snapshots. The leader sets `at`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(
+    missing_docs,
+    reason = "fields are documented where their names do not say it all"
+)]
+pub enum ReplicationCommand {
+    /// Adds a replica to a group that has no peer yet. Replies [`Reply::Volume`].
+    Add(Box<NewReplica>),
+    /// Changes the settings of a group.
+    Set { group: String, change: PlanChange },
+    /// Requests a cycle, unless a cycle with this number or a higher number has been requested.
+    Sync {
+        group: String,
+        request: u64,
+        is_full: bool,
+    },
+    /// Closes the primaries of `term` to hosts, and requests their final point.
+    Demote {
+        group: String,
+        term: u64,
+        point: PointId,
+        seed: [u8; 16],
+        at: u64,
+    },
+    /// Reverts a group to its recovery point, which must be `point`, and makes the group the primary of `term`.
+    Promote {
+        group: String,
+        point: PointId,
+        term: u64,
+        is_forced: bool,
+    },
+    /// Takes volumes out of their group. A replica becomes an ordinary volume at its recovery point, or is deleted if it has
+    /// never had a point.
+    Remove {
+        group: String,
+        volumes: BTreeSet<VolumeId>,
+    },
+
+    /// The leader chooses the runner of a peer.
+    Assign { peer: String, runner: Option<NodeId> },
+
+    /// The runner starts or resumes a cycle, and grows each replica to the given size.
+    Begin {
+        group: String,
+        /// The group's term and [last writer](super::Replica::last_writer) when the runner decided, so that a delayed copy of
+        /// the command is refused.
+        follows: (u64, u64),
+        /// The progress in these cycles is ignored.
+        cycles: BTreeMap<VolumeId, (Cycle, u64)>,
+    },
+    /// The runner records, for some members, the offset below which they equal the target, and the data that is left.
+    Progress {
+        group: String,
+        writer: u64,
+        members: BTreeMap<VolumeId, (u64, Option<u64>)>,
+        bytes_per_second: u64,
+    },
+    /// The runner has copied everything. Ends its writes, and requests the snapshots of the target.
+    Finish {
+        group: String,
+        writer: u64,
+        members: BTreeMap<VolumeId, Finished>,
+        seed: [u8; 16],
+    },
+    /// The runner records how an attempt has ended that started after `request`.
+    Report {
+        group: String,
+        request: u64,
+        outcome: Outcome,
+    },
+
+    /// The second site requests a point of primaries. The first point enrols the volumes in a group.
+    Take {
+        group: String,
+        partner: ClusterId,
+        every_seconds: u64,
+        /// The number of each volume's last snapshot. Otherwise a delayed copy of the command could take a deleted point again,
+        /// with other contents.
+        volumes: BTreeMap<VolumeId, u64>,
+        point: PointId,
+        seed: [u8; 16],
+        at: u64,
+    },
+    /// The second site no longer needs these points of primaries.
+    Retire { points: BTreeSet<(VolumeId, PointId)> },
+}
+
+impl From<ReplicationCommand> for Command {
+    fn from(command: ReplicationCommand) -> Self {
+        ServiceCommand::Replication(command).into()
+    }
+}
+
+impl ReplicationCommand {
+    /// Cycles would push all other events out of the history.
+    pub(in crate::services) fn sender(&self) -> Option<Sender> {
+        match self {
+            Self::Add(_)
+            | Self::Set { .. }
+            | Self::Demote { .. }
+            | Self::Promote { .. }
+            | Self::Remove { .. } => Some(Sender::Operator),
+            Self::Sync { .. }
+            | Self::Assign { .. }
+            | Self::Begin { .. }
+            | Self::Progress { .. }
+            | Self::Finish { .. }
+            | Self::Report { .. }
+            | Self::Take { .. }
+            | Self::Retire { .. } => None,
+        }
+    }
+}
+
+#[doc(hidden)]
+impl Command {
+    /// Whether a second site may propose this command with a credential for the volumes `granted`.
+    #[must_use]
+    pub fn is_open_to_second_site(&self, granted: &BTreeSet<VolumeId>) -> bool {
+        match self {
+            Self::Service(ServiceCommand::Replication(ReplicationCommand::Take { volumes, .. })) => {
+                volumes.keys().all(|volume| granted.contains(volume))
+            }
+            Self::Service(ServiceCommand::Replication(ReplicationCommand::Retire { points })) => {
+                points.iter().all(|(volume, _)| granted.contains(volume))
+            }
+            _ => false,
+        }
+    }
+}
+
+impl ClusterMap {
+    /// Whether `node` may send `command` as the runner of a group.
+    pub(crate) fn replication_runner_may(&self, node: NodeId, command: &ReplicationCommand) -> bool {
+        use ReplicationCommand as C;
+        let (C::Begin { group, .. }
+        | C::Progress { group, .. }
+        | C::Finish { group, .. }
+        | C::Report { group, .. }) = command
+        else {
+            return false;
+        };
+        // `apply` tells the runner of a removed group that the group is gone.
+        self.replication_group(group)
+            .is_none_or(|group| self.replication_runner(group.record) == Some(node))
+    }
+}
+
+impl ClusterState {
+    pub(in crate::services) fn change_replication(
+        &mut self,
+        command: ReplicationCommand,
+    ) -> Result<Reply, Refusal> {
+        use ReplicationCommand as C;
+        let has_changed = match command {
+            C::Add(replica) => return self.add_replica(*replica),
+            C::Set { group, change } => self.change_plan(&group, &change)?,
+            C::Sync {
+                group,
+                request,
+                is_full,
+            } => self.request_cycle(&group, request, is_full)?,
+            C::Demote {
+                group,
+                term,
+                point,
+                seed,
+                at,
+            } => self.demote(&group, term, point, seed, at)?,
+            C::Promote {
+                group,
+                point,
+                term,
+                is_forced,
+            } => self.promote(&group, point, term, is_forced)?,
+            C::Remove { group, volumes } => self.end_replication(&group, &volumes)?,
+            C::Assign { peer, runner } => {
+                let former = match runner {
+                    Some(node) => self.map.peers.insert(peer, node),
+                    None => self.map.peers.remove(&peer),
+                };
+                former != runner
+            }
+            C::Begin {
+                group,
+                follows,
+                cycles,
+            } => self.begin_cycle(&group, follows, &cycles)?,
+            C::Progress {
+                group,
+                writer,
+                members,
+                bytes_per_second,
+            } => self.record_progress(&group, writer, &members, bytes_per_second)?,
+            C::Finish {
+                group,
+                writer,
+                members,
+                seed,
+            } => self.finish_cycle(&group, writer, &members, seed)?,
+            C::Report {
+                group,
+                request,
+                outcome,
+            } => self.record_attempt(&group, request, &outcome)?,
+            C::Take {
+                group,
+                partner,
+                every_seconds,
+                volumes,
+                point,
+                seed,
+                at,
+            } => {
+                let enrolment = self.check_enrolment(group, partner, every_seconds, &volumes)?;
+                self.take_point(&enrolment, &volumes, point, seed, at)?
+            }
+            C::Retire { points } => self.retire_for_second_site(&points),
+        };
+        Ok(self.reply_to_change(has_changed))
+    }
+}

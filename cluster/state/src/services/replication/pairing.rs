@@ -1,0 +1,471 @@
+//! The decisions that need the state of both sites: the runner's next step, and whether a promotion loses nothing.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{ClusterId, VolumeId};
+
+use super::{Cycle, Finished, Group, Outcome, PointId, ReplicationCommand};
+use crate::ClusterMap;
+use crate::map::Volume;
+use crate::model::Operation;
+use crate::security::{Phase, Role};
+use crate::services::Services;
+
+/// What one site needs to know of the other site.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Site {
+    /// The site's cluster.
+    pub cluster: ClusterId,
+    /// Whether the cluster refuses callers without a certificate.
+    pub is_secure: bool,
+    /// The volumes that the site can replicate and shows to the caller.
+    pub volumes: Vec<Volume>,
+}
+
+#[doc(hidden)]
+impl Volume {
+    /// Returns the UUID by which the other site knows this volume.
+    #[must_use]
+    pub fn lineage(&self) -> [u8; 16] {
+        self.services
+            .replication
+            .as_ref()
+            .map_or(self.uuid, |record| record.lineage)
+    }
+
+    /// Returns the volume without its hosts, its keys and the snapshots that are no points.
+    fn as_seen_by_second_site(&self) -> Self {
+        let own = &self.services;
+        let mut services = Services {
+            snapshots: own.snapshots.clone(),
+            last_snapshot: own.last_snapshot,
+            revert: own.revert,
+            key: own.key.clone(),
+            compression: own.compression,
+            qos: own.qos,
+            qos_ceiling: own.qos_ceiling,
+            labels: own.labels.clone(),
+            filters: own.filters.clone(),
+            replication: own.replication.clone(),
+            ..Services::default()
+        };
+        services.key.iter_mut().for_each(|key| key.wrapped.clear());
+        services.snapshots.retain(|_, snapshot| {
+            snapshot.allowed_hosts.clear();
+            snapshot.holds.clear();
+            snapshot.point.is_some()
+        });
+        Self {
+            allowed_hosts: BTreeSet::new(),
+            services,
+            ..self.clone()
+        }
+    }
+}
+
+#[doc(hidden)]
+impl ClusterMap {
+    /// Returns the map as a second site gets it with a credential for the volumes `granted`.
+    #[must_use]
+    pub fn as_seen_by_second_site(self, granted: &BTreeSet<VolumeId>) -> Self {
+        let volumes = self
+            .volumes_for(Operation::Replicate)
+            .filter(|volume| granted.contains(&volume.id));
+        let volumes = volumes
+            .map(|volume| (volume.id, volume.as_seen_by_second_site()))
+            .collect();
+        Self {
+            volumes,
+            ..self.as_seen_by(&Role::VolumeOperator(BTreeSet::new()))
+        }
+    }
+
+    /// Returns this cluster as a site, or `None` before the cluster is created.
+    #[must_use]
+    pub fn as_site(&self) -> Option<Site> {
+        Some(Site {
+            cluster: self.cluster.as_ref()?.id,
+            is_secure: self.security.phase == Phase::Required,
+            volumes: self
+                .volumes_for(Operation::Replicate)
+                .map(Volume::as_seen_by_second_site)
+                .collect(),
+        })
+    }
+
+    /// Checks that this cluster may hold a replica of `source`, which is a volume of `site`.
+    ///
+    /// # Errors
+    /// The reason and the way out.
+    pub fn check_source(&self, site: &Site, source: &Volume) -> Result<(), String> {
+        let name = &source.name;
+        let own = self.cluster.as_ref().map(|cluster| cluster.id);
+        if let Some(record) = source
+            .services
+            .replication
+            .as_ref()
+            .filter(|record| Some(record.partner) != own)
+        {
+            return Err(format!(
+                "volume {name} is replicated to another cluster; run `weft replication delete {}` at its site first",
+                record.group
+            ));
+        }
+        if source.services.key.is_some() && !(site.is_secure && self.security.phase == Phase::Required) {
+            return Err(format!(
+                "volume {name} is encrypted, and travels only between secure clusters; run `weft security enable` at both sites"
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// A member of a group, and its counterpart at the other site.
+#[derive(Clone, Copy, Debug)]
+pub struct Pair<'a> {
+    /// The volume at this site.
+    pub own: &'a Volume,
+    /// The volume at the other site.
+    pub source: &'a Volume,
+}
+
+/// A group, and its counterpart at the other site.
+#[derive(Clone, Debug)]
+pub struct Pairing<'a> {
+    /// The group at this site.
+    pub group: Group<'a>,
+    /// One pair for each member.
+    pub pairs: Vec<Pair<'a>>,
+    own_cluster: ClusterId,
+}
+
+/// What the runner of a group does next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Request a new point from the other site.
+    Take,
+    /// Copy this point, which is complete at the other site.
+    Copy(PointId),
+    /// Report this outcome.
+    Report(Outcome),
+}
+
+impl<'a> Group<'a> {
+    /// Finds the members' counterparts at `site`. `map` is the group's own map.
+    ///
+    /// # Errors
+    /// The reason why the group cannot follow the site, and the way out.
+    pub fn pair_with(&self, map: &ClusterMap, site: &'a Site) -> Result<Pairing<'a>, String> {
+        let name = self.name();
+        if site.cluster != self.record.partner {
+            return Err(format!(
+                "the peer is cluster {}, but {name} is paired with cluster {}; correct the peer's addresses",
+                site.cluster, self.record.partner
+            ));
+        }
+        let pair = |own: &&'a Volume| {
+            let source = site
+                .volumes
+                .iter()
+                .find(|source| source.lineage() == own.lineage());
+            let source = source.ok_or_else(|| {
+                format!(
+                    "the peer has deleted its volume for {0}, or its credential does not name that volume; correct that, or \
+                     run `weft replication delete {name} --volume {0}`",
+                    own.name
+                )
+            })?;
+            map.check_source(site, source)?;
+            if source.services.key.is_some() && own.services.key.is_none() {
+                return Err(format!(
+                    "the source of {} is encrypted, and the volume here is not",
+                    own.name
+                ));
+            }
+            Ok(Pair { own, source })
+        };
+        Ok(Pairing {
+            pairs: self.members.iter().map(pair).collect::<Result<_, String>>()?,
+            group: self.clone(),
+            own_cluster: map.cluster.as_ref().ok_or("this agent is in no cluster")?.id,
+        })
+    }
+}
+
+impl Pair<'_> {
+    fn source_term(&self) -> u64 {
+        self.source
+            .services
+            .replication
+            .as_ref()
+            .map_or(0, |record| record.term)
+    }
+
+    fn is_shared(&self, point: PointId) -> bool {
+        let own = self.own.services.ready_point(point);
+        own.is_some_and(|(_, snapshot)| !snapshot.may_lack_blocks)
+            && self.source.services.ready_point(point).is_some()
+    }
+
+    /// Returns the point that the source has to keep: the group's recovery point, or else the newest point of both volumes.
+    fn shared_point(&self, recovery_point: Option<PointId>) -> Option<PointId> {
+        let newest_first = self.own.services.points().rev().map(|(point, ..)| point);
+        recovery_point
+            .into_iter()
+            .chain(newest_first)
+            .find(|point| self.is_shared(*point))
+    }
+
+    fn base(&self, recovery_point: Option<PointId>, target: PointId) -> Option<PointId> {
+        let replica = self
+            .own
+            .services
+            .replica()
+            .filter(|replica| !replica.needs_full_copy)?;
+        if replica
+            .cycle
+            .is_some_and(|cycle| cycle.target == target && cycle.base.is_none())
+        {
+            return None;
+        }
+        self.shared_point(recovery_point)
+    }
+}
+
+impl Pairing<'_> {
+    fn recovery_point(&self) -> Option<PointId> {
+        self.group.recovery_point().map(|(point, _)| point)
+    }
+
+    fn sources(&self) -> impl Iterator<Item = &Services> {
+        self.pairs.iter().map(|pair| &pair.source.services)
+    }
+
+    /// Whether `point` is complete on every volume of the other site.
+    #[must_use]
+    pub fn source_has(&self, point: PointId) -> bool {
+        self.sources().all(|source| source.ready_point(point).is_some())
+    }
+
+    /// Returns when the other site last took a point, by its own clock.
+    #[must_use]
+    pub fn last_taken_at(&self) -> u64 {
+        let records = self.sources().filter_map(|source| source.replication.as_ref());
+        records.map(|record| record.last_taken_at).max().unwrap_or(0)
+    }
+
+    /// Returns the point at which every volume of the other site is demoted.
+    fn final_point(&self) -> Option<PointId> {
+        let point = self.sources().next()?.final_point()?;
+        self.sources()
+            .all(|source| source.final_point() == Some(point))
+            .then_some(point)
+    }
+
+    /// Returns the runner's next step.
+    #[must_use]
+    pub fn next_step(&self) -> Step {
+        let group = &self.group;
+        let name = group.name();
+        let failed = |reason: String| Step::Report(Outcome::Failed(reason));
+        let primaries = self.sources().filter(|source| source.replica().is_none()).count();
+        if group.is_primary() && primaries > 0 {
+            return failed(format!(
+                "both sites have a primary; at the site that is to follow, detach its hosts and run `weft replication demote {name}`"
+            ));
+        }
+        if group.is_primary() {
+            return Step::Report(Outcome::Idle);
+        }
+        let is_demoted = group.yielded().is_some();
+        let lacks_point = group.recovery_point().is_none();
+        if is_demoted && lacks_point || !group.is_replica() && (is_demoted || lacks_point) {
+            return failed(group.lacks_point());
+        }
+        if !group.is_replica() {
+            return failed(group.is_half_promoted());
+        }
+        let mut targets = group.replicas().filter_map(|replica| Some(replica.cycle?.target));
+        if let Some(target) = targets.find(|target| self.source_has(*target)) {
+            return Step::Copy(target);
+        }
+        if primaries == self.pairs.len() {
+            return Step::Take;
+        }
+        if primaries > 0 {
+            return failed(
+                "only some volumes are primaries at the other site; see `weft replication status` there"
+                    .into(),
+            );
+        }
+        self.step_without_primary()
+    }
+
+    fn step_without_primary(&self) -> Step {
+        let is_demoted = self.group.yielded().is_some();
+        let tie = || {
+            Step::Report(Outcome::Failed(format!(
+                "neither site has a primary; run `weft replication promote {} --force` at the site that is to serve",
+                self.group.name()
+            )))
+        };
+        let Some(point) = self.final_point() else {
+            let is_demoting = self
+                .sources()
+                .any(|source| source.replica().is_some_and(|replica| replica.yielded.is_some()));
+            return if is_demoted || is_demoting {
+                Step::Report(Outcome::Idle)
+            } else {
+                tie()
+            };
+        };
+        let source_term = self.pairs.iter().map(Pair::source_term).min().unwrap_or(0);
+        if is_demoted && source_term == self.group.term() {
+            tie()
+        } else if is_demoted && source_term < self.group.term() {
+            Step::Report(Outcome::Idle)
+        } else if self.recovery_point() == Some(point) {
+            Step::Report(Outcome::Final(point))
+        } else {
+            Step::Copy(point)
+        }
+    }
+
+    /// Returns the command that retires the other site's points that no cycle needs, or `None` if there are none.
+    #[must_use]
+    pub fn retirement(&self) -> Option<ReplicationCommand> {
+        let recovery_point = self.recovery_point();
+        let mut points = BTreeSet::new();
+        for pair in self
+            .pairs
+            .iter()
+            .filter(|pair| pair.source.services.replica().is_none())
+        {
+            let target = pair.own.services.cycle().map(|cycle| cycle.target);
+            let needed = [
+                pair.shared_point(recovery_point),
+                target.filter(|target| self.source_has(*target)),
+            ];
+            // After a recovery of the other site, a point that is not ready yet may be the base.
+            let ready = pair
+                .source
+                .services
+                .points()
+                .filter(|(.., snapshot)| snapshot.is_ready());
+            points.extend(
+                ready
+                    .map(|(point, ..)| point)
+                    .filter(|point| !needed.contains(&Some(*point)))
+                    .map(|point| (pair.source.id, point)),
+            );
+        }
+        (!points.is_empty()).then_some(ReplicationCommand::Retire { points })
+    }
+
+    /// Returns the command with which the other site takes `point`.
+    #[must_use]
+    pub fn take(&self, point: PointId, seed: [u8; 16], at: u64) -> ReplicationCommand {
+        ReplicationCommand::Take {
+            group: self.group.name().to_owned(),
+            partner: self.own_cluster,
+            every_seconds: self.group.plan().every_seconds,
+            volumes: self
+                .pairs
+                .iter()
+                .map(|pair| (pair.source.id, pair.source.services.last_snapshot))
+                .collect(),
+            point,
+            seed,
+            at,
+        }
+    }
+
+    /// Returns the command that starts or resumes the cycle to `target`, or `None` if the other site lacks the target.
+    #[must_use]
+    pub fn begin(
+        &self,
+        target: PointId,
+        taken_at: u64,
+        request: u64,
+        writer: u64,
+    ) -> Option<ReplicationCommand> {
+        let recovery_point = self.recovery_point();
+        let cycle_of = |pair: &Pair<'_>| {
+            let (_, snapshot) = pair.source.services.ready_point(target)?;
+            let cycle = Cycle {
+                target,
+                base: pair.base(recovery_point, target),
+                taken_at,
+                request,
+                writer,
+                done_offset: 0,
+                left_bytes: None,
+            };
+            Some((pair.own.id, (cycle, snapshot.size_bytes)))
+        };
+        Some(ReplicationCommand::Begin {
+            group: self.group.name().to_owned(),
+            follows: self.group.last_begun(),
+            cycles: self.pairs.iter().map(cycle_of).collect::<Option<_>>()?,
+        })
+    }
+
+    /// Returns the command that ends the cycle of `writer`.
+    #[must_use]
+    pub fn finish(&self, writer: u64, seed: [u8; 16]) -> ReplicationCommand {
+        let finished = |pair: &Pair<'_>| Finished {
+            labels: pair.source.services.labels.clone(),
+            qos: pair.source.services.qos,
+            qos_ceiling: pair.source.services.qos_ceiling,
+            term: pair.source_term(),
+        };
+        ReplicationCommand::Finish {
+            group: self.group.name().to_owned(),
+            writer,
+            members: self
+                .pairs
+                .iter()
+                .map(|pair| (pair.own.id, finished(pair)))
+                .collect(),
+            seed,
+        }
+    }
+
+    /// Returns the other site's final point. A promotion to that point loses nothing, and leaves one primary.
+    ///
+    /// # Errors
+    /// Why a promotion needs force.
+    pub fn planned_promotion(&self) -> Result<PointId, String> {
+        let is_followed = |point: &PointId| match self.next_step() {
+            Step::Copy(_) => true,
+            Step::Report(outcome) => outcome == Outcome::Final(*point),
+            Step::Take => false,
+        };
+        match self.final_point() {
+            Some(point) if is_followed(&point) => Ok(point),
+            _ if self.group.yielded().is_some() => Err(self.group.may_have_a_successor()),
+            _ if !self.group.is_replica() => Err(self.group.is_half_promoted()),
+            _ => {
+                let record = self.sources().find_map(|source| source.replication.as_ref());
+                Err(format!(
+                    "the other site is not demoted; run `weft replication demote {}` there first",
+                    record.map_or(self.group.name(), |record| &record.group)
+                ))
+            }
+        }
+    }
+}
+
+impl Group<'_> {
+    /// Returns the command that promotes the group to `point`.
+    #[must_use]
+    pub fn promotion(&self, point: PointId, is_forced: bool) -> ReplicationCommand {
+        ReplicationCommand::Promote {
+            group: self.name().to_owned(),
+            point,
+            term: self.highest_term().saturating_add(1),
+            is_forced,
+        }
+    }
+}

@@ -1,0 +1,354 @@
+//! What operators do with a group: create it, change its settings, demote it, promote it and end it.
+
+use std::collections::BTreeSet;
+
+use weft_proto::id::VolumeId;
+
+use super::points::{check_interval, check_point_id};
+use super::{BYTES_PER_SECOND, Group, NewReplica, PlanChange, PointId, Replica, Replication};
+use crate::map::Volume;
+use crate::services::{GROUP_VOLUMES_MAX, conflict};
+use crate::{ClusterState, Refusal, Reply, invalid, names};
+
+/// The most peers that groups can name.
+const PEERS_MAX: usize = 16;
+
+impl ClusterState {
+    /// Applies `change` to the record of each of `members`, and returns whether that has made a difference.
+    pub(super) fn change_records(&mut self, members: &[VolumeId], change: impl Fn(&mut Replication)) -> bool {
+        let mut has_changed = false;
+        for id in members {
+            let volume = self.volume_mut(*id).ok();
+            if let Some(record) = volume.and_then(|volume| volume.services.replication.as_mut()) {
+                let before = record.clone();
+                change(record);
+                has_changed |= *record != before;
+            }
+        }
+        has_changed
+    }
+
+    pub(super) fn add_replica(&mut self, replica: NewReplica) -> Result<Reply, Refusal> {
+        if let Some(known) = self.created_by(&replica.new) {
+            return Ok(Reply::Volume(known));
+        }
+        self.check_new_replica(&replica)?;
+        let record = Replication {
+            replica: Some(Replica::default()),
+            ..Replication::new(
+                &replica.group,
+                replica.lineage,
+                replica.partner,
+                replica.every_seconds,
+            )
+        };
+        let (reply, is_new) = self.create_with_key(replica.new, replica.key)?;
+        if let Reply::Volume(id) = reply
+            && is_new
+        {
+            self.volume_mut(id)?.services.replication = Some(Box::new(record));
+        }
+        Ok(reply)
+    }
+
+    fn check_new_replica(&self, replica: &NewReplica) -> Result<(), Refusal> {
+        let name = &replica.group;
+        names::check(self.map.level, "group", name)?;
+        check_interval(replica.every_seconds)?;
+        self.map.check_partner(replica.partner)?;
+        if !replica.new.allowed_hosts.is_empty() {
+            return Err(invalid("replica", "no hosts"));
+        }
+        let mut members = 0;
+        for (volume, record) in self.map.replication_records() {
+            if record.lineage == replica.lineage {
+                return Err(conflict(format!(
+                    "volume {} is already paired with that source; see `weft replication status {}`",
+                    volume.name, record.group
+                )));
+            }
+            if record.group != *name {
+                continue;
+            }
+            // A later member would lack the group's recovery point.
+            let has_started = record.plan.peer.is_some() || !volume.services.snapshots.is_empty();
+            if has_started || record.replica.is_none() || record.partner != replica.partner {
+                return Err(conflict(format!(
+                    "replication {name} exists, and a group cannot grow; choose another name with --name"
+                )));
+            }
+            members += 1;
+        }
+        if members >= GROUP_VOLUMES_MAX {
+            return Err(invalid(
+                "volumes",
+                &format!("at most {GROUP_VOLUMES_MAX} in a group"),
+            ));
+        }
+        Ok(())
+    }
+
+    pub(super) fn change_plan(&mut self, name: &str, change: &PlanChange) -> Result<bool, Refusal> {
+        let group = self.map.known_group(name)?;
+        if let Some(peer) = &change.peer {
+            names::check(self.map.level, "peer", peer)?;
+            let used = self.map.used_peers();
+            if used.len() >= PEERS_MAX && !used.contains(peer) {
+                return Err(conflict(format!(
+                    "replications use {PEERS_MAX} peers already; use one of those"
+                )));
+            }
+        }
+        change.every_seconds.into_iter().try_for_each(check_interval)?;
+        if let Some(rate) = change.max_bytes_per_second
+            && rate > 0
+            && !BYTES_PER_SECOND.contains(&rate)
+        {
+            let reason = format!("{rate} is not from 1 MiB to 1 TiB per second, or 0 for none");
+            return Err(invalid("bandwidth limit", &reason));
+        }
+        if group.is_primary() && (change.every_seconds.is_some() || change.is_paused == Some(true)) {
+            return Err(conflict(format!(
+                "this site has the primary of {name}, and the other site runs the cycles; run the command there"
+            )));
+        }
+        let members = group.ids();
+        Ok(self.change_records(&members, |record| {
+            let plan = &mut record.plan;
+            if change.peer.is_some() && change.peer != plan.peer {
+                plan.peer.clone_from(&change.peer);
+                record.error = None;
+            }
+            plan.every_seconds = change.every_seconds.unwrap_or(plan.every_seconds);
+            plan.max_bytes_per_second = change.max_bytes_per_second.unwrap_or(plan.max_bytes_per_second);
+            plan.is_paused = change.is_paused.unwrap_or(plan.is_paused);
+        }))
+    }
+
+    pub(super) fn request_cycle(&mut self, name: &str, request: u64, is_full: bool) -> Result<bool, Refusal> {
+        let group = self.map.known_group(name)?;
+        let obstacle = if group.is_primary() {
+            "is the primary here; run the command at the other site".to_owned()
+        } else if group.plan().peer.is_none() {
+            format!("has no peer; run `weft replication set {name} --peer NAME`")
+        } else if group.plan().is_paused {
+            format!("is paused; run `weft replication resume {name}`")
+        } else {
+            let members = group.ids();
+            return Ok(self.change_records(&members, |record| {
+                if let Some(replica) = &mut record.replica {
+                    replica.needs_full_copy |= is_full && replica.answered < request;
+                    replica.requested = replica.requested.max(request);
+                }
+            }));
+        };
+        Err(conflict(format!("replication {name} {obstacle}")))
+    }
+
+    pub(super) fn demote(
+        &mut self,
+        name: &str,
+        term: u64,
+        point: PointId,
+        seed: [u8; 16],
+        at: u64,
+    ) -> Result<bool, Refusal> {
+        check_point_id(point)?;
+        let group = self.map.known_group(name)?;
+        // A demotion that a recovery has interrupted goes on with its own point.
+        let point = group.yielded().unwrap_or(point);
+        let is_due = |member: &Volume| match member.services.replica() {
+            Some(replica) => replica.yielded.is_some() && !member.services.has_point(point),
+            None => true,
+        };
+        let due = Vec::from_iter(group.members.iter().copied().filter(|member| is_due(member)));
+        if due.is_empty() {
+            return Ok(false);
+        }
+        check_demotion(&group, term)?;
+        if let Some(member) = due.iter().find(|member| member.services.has_point(point)) {
+            return Err(Refusal::NameTaken(format!("{}@{point}", member.name)));
+        }
+        self.map.check_room_for_point(&group, point)?;
+        let term = group.highest_term();
+        for id in Vec::from_iter(due.iter().map(|member| member.id)) {
+            self.change_records(&[id], |record| {
+                record.term = term;
+                record.error = None;
+                record.replica = Some(Replica {
+                    yielded: Some(point),
+                    ..Replica::default()
+                });
+            });
+            self.volume_mut(id)?.request_point(point, seed, at);
+        }
+        Ok(true)
+    }
+
+    pub(super) fn promote(
+        &mut self,
+        name: &str,
+        point: PointId,
+        term: u64,
+        is_forced: bool,
+    ) -> Result<bool, Refusal> {
+        let group = self.map.known_group(name)?;
+        if group.is_primary() || group.term() >= term {
+            return Ok(false);
+        }
+        group.check_settled()?;
+        match group.recovery_point() {
+            Some((newest, _)) if newest == point => {}
+            Some((_, newest)) => {
+                return Err(conflict(format!(
+                    "the recovery point of {name} is now {}; run the command again",
+                    newest.name
+                )));
+            }
+            None => return Err(conflict(group.lacks_point())),
+        }
+        if group.yielded().is_some() && !is_forced {
+            return Err(conflict(group.may_have_a_successor()));
+        }
+        for id in group.ids() {
+            if self.volume(id)?.services.replica().is_some() {
+                self.open_replica(id, point)?;
+            }
+            self.change_records(&[id], |record| {
+                record.term = term;
+                record.error = None;
+                record.plan.is_paused = false;
+            });
+        }
+        Ok(true)
+    }
+
+    /// Makes a replica usable with the contents of `point`. The older points stay, since the other site may have only those.
+    fn open_replica(&mut self, id: VolumeId, point: PointId) -> Result<(), Refusal> {
+        let volume = self.volume_mut(id)?;
+        volume.revert_to_point(point);
+        let reached = volume.services.revert.map(|revert| revert.snapshot);
+        self.change_records(&[id], |record| record.replica = None);
+        self.retire_points(id, |_, snapshot| Some(snapshot) > reached);
+        Ok(())
+    }
+
+    pub(super) fn end_replication(
+        &mut self,
+        name: &str,
+        volumes: &BTreeSet<VolumeId>,
+    ) -> Result<bool, Refusal> {
+        let Some(group) = self.map.replication_group(name) else {
+            return Ok(false);
+        };
+        if !group.is_primary() {
+            group.check_settled()?;
+        }
+        let common = group.recovery_point().map(|(point, _)| point);
+        let ending = group.members.iter().filter(|member| volumes.contains(&member.id));
+        let ending = Vec::from_iter(ending.map(|member| (member.id, Ending::of(member, common))));
+        for (id, how) in &ending {
+            if let Ending::Revert(point) = how {
+                self.open_replica(*id, *point)?;
+            }
+            self.volume_mut(*id)?.services.replication = None;
+            self.retire_points(*id, |_, _| true);
+            if matches!(how, Ending::Delete) {
+                self.delete_volume(*id)?;
+            }
+        }
+        Ok(!ending.is_empty())
+    }
+}
+
+/// What becomes of a volume that leaves its group.
+enum Ending {
+    /// The live contents are the volume's own.
+    Keep,
+    Revert(PointId),
+    /// The first copy has not finished, so the volume has neither snapshots nor clones.
+    Delete,
+}
+
+impl Ending {
+    fn of(member: &Volume, common: Option<PointId>) -> Self {
+        let services = &member.services;
+        let Some(replica) = services.replica() else {
+            return Self::Keep;
+        };
+        let newest = services.points().next_back().map(|(point, ..)| point);
+        match replica.yielded.or(common).or(newest) {
+            Some(point) if services.has_point(point) => Self::Revert(point),
+            None if services.snapshots.is_empty() => Self::Delete,
+            // No cycle begins before a demoted volume has its final point.
+            Some(_) | None => Self::Keep,
+        }
+    }
+}
+
+/// Checks that the group has the term and is not half promoted, and that no host can write to a member.
+fn check_demotion(group: &Group<'_>, term: u64) -> Result<(), Refusal> {
+    if group.term() != term {
+        return Err(conflict(format!(
+            "replication {} was promoted meanwhile",
+            group.name()
+        )));
+    }
+    for Volume {
+        name,
+        services,
+        allowed_hosts,
+        withdrawal,
+        ..
+    } in &group.members
+    {
+        let is_left_behind = services.replication.as_ref().is_some_and(|record| {
+            let replica = record.replica.as_ref();
+            replica.is_some_and(|replica| replica.yielded.is_none() || record.term < group.highest_term())
+        });
+        if is_left_behind {
+            return Err(conflict(group.is_half_promoted()));
+        }
+        if let Some(host) = allowed_hosts.first() {
+            return Err(conflict(format!(
+                "volume {name} is attached; stop its hosts and guests and detach each first, as with \
+                 `weft volume detach {name} --host {host}`"
+            )));
+        }
+        if withdrawal.is_some() || services.pending_revert().is_some() {
+            return Err(conflict(format!(
+                "volume {name} is still being detached or reverted; try again when the volume serves"
+            )));
+        }
+    }
+    Ok(())
+}
+
+impl Group<'_> {
+    /// Explains why a group without a recovery point cannot be promoted.
+    #[must_use]
+    pub fn lacks_point(&self) -> String {
+        let name = self.name();
+        if self.yielded().is_some() {
+            format!("the demotion of {name} has not finished; run `weft replication demote {name}`")
+        } else if self.is_replica() {
+            format!("replication {name} has no complete point yet; wait for its first copy")
+        } else {
+            format!(
+                "only some volumes of {name} are promoted, and their common point is deleted; `weft replication delete {name} --force` makes the other volumes usable"
+            )
+        }
+    }
+
+    pub(super) fn may_have_a_successor(&self) -> String {
+        format!(
+            "{} was demoted here and has got no newer point, so the other site may be the primary",
+            self.name()
+        )
+    }
+
+    pub(super) fn is_half_promoted(&self) -> String {
+        let name = self.name();
+        format!("only some volumes of {name} are promoted; run `weft replication promote {name} --force`")
+    }
+}

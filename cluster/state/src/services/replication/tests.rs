@@ -1,0 +1,367 @@
+//! Replication between two modelled sites. Every invariant is checked after each command.
+
+mod random;
+mod sites;
+
+use std::collections::BTreeSet;
+
+use weft_proto::id::{NodeId, VolumeId};
+
+use self::sites::{A, B, Sites};
+use super::ReplicationCommand as C;
+use super::*;
+use crate::services::{HoldCommand, NewSnapshot, ServiceCommand, WrappedKey};
+use crate::{Command, Level};
+
+/// Two sites, of which `B` has a complete point of `A`.
+fn replicated() -> Sites {
+    let mut sites = Sites::new();
+    sites.write(A, 0, 0);
+    sites.write(A, 1, 3);
+    sites.cycle(B);
+    sites
+}
+
+fn failure(step: Step) -> String {
+    match step {
+        Step::Report(Outcome::Failed(reason)) => reason,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_replica_refuses_all_that_would_use_or_change_its_live_contents() {
+    let mut sites = replicated();
+    let site = &mut sites.sites[B];
+    let volume = site.ids[0];
+    let (_, snapshot, _) = site.volume(0).services.points().next().unwrap();
+    let new = NewSnapshot {
+        name: "s".into(),
+        volumes: [(volume, [7; 16])].into(),
+        at: 1,
+        schedule: None,
+    };
+    let host = "nqn.2026-01.example:host".parse().unwrap();
+    let commands: [Command; 7] = [
+        Command::AllowHost { volume, host },
+        Command::ResizeVolume {
+            volume,
+            size_bytes: 1 << 40,
+        },
+        Command::DeleteVolume { volume },
+        ServiceCommand::Trash { volume, at: 1 }.into(),
+        ServiceCommand::Revert {
+            volume,
+            snapshot,
+            request: 5,
+        }
+        .into(),
+        ServiceCommand::CreateSnapshot(new.clone()).into(),
+        HoldCommand::Create {
+            new,
+            reader: "export".into(),
+            is_temporary: true,
+        }
+        .into(),
+    ];
+    for command in commands {
+        site.refuses(command, "is a replica");
+    }
+    site.refuses(
+        ServiceCommand::DeleteSnapshot { volume, snapshot },
+        "may need the snapshot",
+    );
+    site.cluster
+        .accept(HoldCommand::Retire { volume, snapshot }.into());
+    assert!(site.group().recovery_point().is_some());
+}
+
+#[test]
+fn a_planned_failover_and_its_failback_lose_nothing() {
+    let mut sites = replicated();
+    for (from, to) in [(A, B), (B, A), (A, B)] {
+        sites.write(from, 1, 2);
+        let written = sites.sites[from].contents();
+        assert!(
+            sites
+                .promote(to)
+                .unwrap_err()
+                .contains("the other site is not demoted")
+        );
+        sites.demote(from);
+        assert!(sites.promote(to).is_err(), "no root has recorded the demotion");
+        sites.settle();
+        sites.cycle(to);
+        assert!(sites.sites[to].group().has_final_point());
+        assert!(
+            sites
+                .promote(from)
+                .unwrap_err()
+                .contains("the other site may be the primary")
+        );
+        sites.promote(to).unwrap();
+        sites.settle();
+        assert_eq!(sites.sites[to].contents(), written);
+        assert_eq!(
+            sites.cycle(from),
+            0,
+            "the former primary has the contents already"
+        );
+        assert!(sites.sites[from].diverged().is_empty());
+    }
+}
+
+#[test]
+fn a_forced_promotion_drops_a_half_copied_point_and_the_failback_keeps_the_diverged_writes() {
+    let mut sites = replicated();
+    let complete = sites.sites[A].contents();
+    sites.write(A, 0, 1);
+    sites.write(A, 1, 1);
+    let mut run = sites.begin(B).unwrap();
+    assert!(sites.copy_block(&mut run) && sites.copy_block(&mut run));
+    assert_ne!(sites.sites[B].contents(), complete);
+    sites.force(B);
+    sites.settle();
+    assert_eq!(sites.sites[B].contents(), complete);
+    assert!(failure(sites.next_step(B)).contains("both sites have a primary"));
+
+    sites.write(B, 0, 2);
+    let diverged = sites.sites[A].contents();
+    sites.demote(A);
+    sites.settle();
+    assert_eq!(sites.cycle(A), 1, "only the block that B has written is copied");
+    assert_eq!(sites.sites[A].contents(), sites.sites[B].contents());
+    sites.cycle(A);
+    assert_eq!(sites.sites[A].diverged(), diverged);
+}
+
+#[test]
+fn of_two_demoted_sites_the_later_primary_is_followed() {
+    let mut sites = replicated();
+    sites.force(B);
+    sites.settle();
+    sites.write(A, 0, 1);
+    sites.write(B, 0, 2);
+    let wanted = sites.sites[B].contents();
+    sites.demote(A);
+    sites.demote(B);
+    sites.settle();
+    assert_eq!(sites.next_step(B), Step::Report(Outcome::Idle));
+    sites.cycle(A);
+    sites.promote(A).unwrap();
+    sites.settle();
+    assert_eq!(sites.sites[A].contents(), wanted);
+}
+
+#[test]
+fn a_cycle_resumes_towards_its_target_and_starts_again_from_the_base_without_it() {
+    let mut sites = replicated();
+    sites.write(A, 0, 1);
+    sites.write(A, 0, 2);
+    let mut run = sites.begin(B).unwrap();
+    assert!(sites.copy_block(&mut run) && sites.copy_block(&mut run));
+    assert_eq!(sites.cycle(B), 1);
+    assert!(!sites.copy_block(&mut run), "the replaced writer is refused");
+
+    let complete = sites.sites[A].contents();
+    sites.write(A, 0, 0);
+    let mut run = sites.begin(B).unwrap();
+    assert!(sites.copy_block(&mut run));
+    sites.sites[A].delete_newest_point(0);
+    sites.sites[A].owners[0].live = complete[0];
+    assert_eq!(sites.cycle(B), 0);
+    assert_eq!(sites.sites[B].contents(), complete);
+}
+
+#[test]
+fn a_source_that_has_lost_the_common_point_is_copied_in_full_and_the_replica_stays_promotable() {
+    let mut sites = replicated();
+    let point = sites.sites[B].group().recovery_point().unwrap().0;
+    sites.sites[A].delete_newest_point(1);
+    sites.begin(B).unwrap();
+    assert_eq!(sites.sites[B].group().recovery_point().unwrap().0, point);
+    assert_eq!(sites.cycle(B), sites::BLOCKS);
+    assert_eq!(sites.sites[B].contents(), sites.sites[A].contents());
+}
+
+#[test]
+fn a_delayed_copy_of_a_command_neither_takes_a_deleted_point_again_nor_repeats_a_cycle() {
+    let mut sites = replicated();
+    sites.write(A, 0, 1);
+    (0..2).for_each(|member| sites.sites[A].delete_newest_point(member));
+    for (site, mut command) in sites.sent.clone() {
+        command.set_request_time(sites.now + 100);
+        sites.sites[site].cluster.apply(command);
+    }
+    assert_eq!(sites.sites[A].volume(0).services.points().count(), 0);
+    assert_eq!(sites.sites[B].volume(0).services.replica().unwrap().cycle, None);
+}
+
+#[test]
+fn a_second_site_keeps_at_most_two_points_and_can_do_nothing_else() {
+    let mut sites = replicated();
+    let granted = BTreeSet::from_iter(sites.sites[A].ids);
+    let take = |sites: &Sites, point: u64, at| {
+        sites.with_pairing(B, |pairing| pairing.take(PointId(point), [point as u8; 16], at))
+    };
+    let now = sites.now;
+    let early = take(&sites, 101, now + 1);
+    let second = Command::from(take(&sites, 102, now + 10));
+    assert!(second.is_open_to_second_site(&granted));
+    assert!(!second.is_open_to_second_site(&[sites.sites[A].ids[0]].into()));
+    let site = &mut sites.sites[A];
+    site.refuses(early, "at most one point in 3 s");
+    site.cluster.accept(second.clone());
+    let third = take(&sites, 103, now + 20);
+    let site = &mut sites.sites[A];
+    site.refuses(third, "has 2 points");
+    let volume = site.ids[0];
+    let others = [
+        Command::Batch(vec![second]),
+        Command::DeleteVolume { volume },
+        C::Remove {
+            group: "g".into(),
+            volumes: granted.clone(),
+        }
+        .into(),
+        site.group().promotion(PointId(1), true).into(),
+    ];
+    assert!(
+        !others
+            .iter()
+            .any(|command| command.is_open_to_second_site(&granted))
+    );
+
+    sites.settle();
+    sites.demote(A);
+    sites.settle();
+    let site = &mut sites.sites[A];
+    let points = site
+        .volume(0)
+        .services
+        .points()
+        .map(|(point, ..)| (volume, point))
+        .collect();
+    assert_eq!(
+        site.cluster.accept(C::Retire { points }.into()),
+        crate::Reply::Unchanged
+    );
+}
+
+#[test]
+fn a_second_site_sees_only_its_volumes_without_hosts_keys_and_other_snapshots() {
+    let mut sites = replicated();
+    let site = &mut sites.sites[A];
+    let volume = site.ids[0];
+    site.cluster.snapshot(volume, "private");
+    site.cluster.accept(Command::AllowHost {
+        volume,
+        host: "nqn.2026-01.example:private".parse().unwrap(),
+    });
+    let mut map = site.cluster.state.map.clone();
+    let key = WrappedKey {
+        cluster_key: "0".repeat(16),
+        wrapped: "private".into(),
+    };
+    map.volumes.get_mut(&volume).unwrap().services.key = Some(key);
+    let seen = map.as_seen_by_second_site(&[volume].into());
+    assert_eq!(Vec::from_iter(seen.volumes.keys()), [&volume]);
+    assert_eq!(seen.volumes[&volume].services.points().count(), 1);
+    assert!(!format!("{seen:?}").contains("private"));
+    let refusal = sites.sites[B]
+        .map()
+        .check_source(&seen.as_site().unwrap(), &seen.volumes[&volume]);
+    assert!(refusal.unwrap_err().contains("only between secure clusters"));
+}
+
+#[test]
+fn only_the_peers_runner_drives_a_cycle() {
+    let mut sites = replicated();
+    let site = &mut sites.sites[B];
+    site.cluster.accept(
+        C::Assign {
+            peer: "other".into(),
+            runner: Some(NodeId(2)),
+        }
+        .into(),
+    );
+    let report = C::Report {
+        group: "g".into(),
+        request: 0,
+        outcome: Outcome::Idle,
+    };
+    let may = |node, command: &C| site.map().node_may(NodeId(node), &command.clone().into());
+    assert!(may(2, &report) && !may(1, &report));
+    assert!(!may(2, &site.group().promotion(PointId(1), true)));
+}
+
+#[test]
+fn deleting_never_propagates_and_an_ended_replica_has_its_last_complete_point() {
+    let mut sites = replicated();
+    let complete = sites.sites[A].contents();
+    sites.write(A, 0, 0);
+    let mut run = sites.begin(B).unwrap();
+    assert!(sites.copy_block(&mut run));
+    let volume = sites.sites[A].ids[0];
+    sites.sites[A].cluster.accept(Command::DeleteVolume { volume });
+    let peer = sites.sites[A].map().as_site().unwrap();
+    let site = &mut sites.sites[B];
+    let error = site.group().pair_with(site.map(), &peer).unwrap_err();
+    assert!(error.contains("weft replication delete g --volume v0"), "{error}");
+    site.cluster.accept(
+        C::Remove {
+            group: "g".into(),
+            volumes: [site.ids[0]].into(),
+        }
+        .into(),
+    );
+    site.settle();
+    assert_eq!(site.contents()[0], complete[0]);
+    assert!(site.volume(0).services.replication.is_none() && site.group().recovery_point().is_some());
+
+    let mut sites = Sites::new();
+    let site = &mut sites.sites[B];
+    site.cluster.accept(
+        C::Remove {
+            group: "g".into(),
+            volumes: site.ids.into(),
+        }
+        .into(),
+    );
+    assert_eq!(
+        site.map()
+            .existing_volumes()
+            .map(|volume| volume.id)
+            .collect::<Vec<VolumeId>>(),
+        []
+    );
+}
+
+#[test]
+fn health_reports_a_missed_point_at_the_replica_and_an_old_point_at_the_primary() {
+    let mut sites = replicated();
+    let now = sites.now;
+    let behind = "replication_behind".to_owned();
+    assert!(!sites.sites[B].findings(now + 180).contains(&behind));
+    assert!(sites.sites[B].findings(now + 181).contains(&behind));
+    let old = "replication_point_old".to_owned();
+    assert!(!sites.sites[A].findings(now + 3600).contains(&old));
+    assert!(sites.sites[A].findings(now + 86_400).contains(&old));
+    let site = &mut sites.sites[A];
+    site.cluster.accept(
+        C::Remove {
+            group: "g".into(),
+            volumes: site.ids.into(),
+        }
+        .into(),
+    );
+    assert!(!site.findings(now + 86_400).contains(&old) && site.volume(0).services.snapshots.is_empty());
+}
+
+#[test]
+fn replication_needs_level_8() {
+    let command = Command::from(C::Retire {
+        points: BTreeSet::new(),
+    });
+    assert_eq!(command.level(), Level::PROTECTION);
+}
