@@ -91,7 +91,7 @@ def cinder_volume(name: str) -> objects.Volume | None:
 def _obstacle(info: Json, pool: str) -> str | None:
     if info["pool"] != pool:
         return f"it is in pool {info['pool']}; use a back end with that weft_pool"
-    if info["state"] in ("deleting", "unfinished"):
+    if info["state"] in ("deleting", "unfinished", "replica"):
         return f"it is {info['state']}; see `weft volume show {info['name']}`"
     if protection.is_moving(info):
         return f"it is being moved between pools; see `weft volume show {info['name']}`"

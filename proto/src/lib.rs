@@ -23,6 +23,8 @@ pub mod media;
 pub mod metric;
 pub mod nqn;
 pub mod nvme;
+#[doc(hidden)]
+pub mod replication;
 pub mod scan_set;
 pub mod space;
 pub mod tcp;

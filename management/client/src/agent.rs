@@ -33,6 +33,20 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for reading the state when a slow agent must not be mistaken for an absent agent. Exceeds the longest node timeout.
 const PATIENT_TIMEOUT: Duration = Duration::from_secs(25);
 
+/// On a slow link the reply to a ping waits behind the data in flight.
+const DISTANT_PING_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// HTTP/2's window for a connection to another site. It exceeds what a runner has in flight, so it never limits the rate.
+const DISTANT_WINDOW_BYTES: u32 = 64 << 20;
+
+/// The network between a client and its cluster.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Link {
+    Local,
+    /// The cluster is at another site.
+    Distant,
+}
+
 /// The live state of an agent.
 ///
 /// The value serializes to the JSON tree that the agent sent, including fields of other Weft versions. The methods read
@@ -221,6 +235,11 @@ pub(crate) async fn connect(address: &str, identity: &Identity) -> Result<AdminC
 
 /// Connects to the control port of the agent at `address`.
 pub(crate) async fn channel(address: &str, identity: &Identity) -> Result<Channel> {
+    channel_over(Link::Local, address, identity).await
+}
+
+/// Like [`channel`], with the settings for `link`.
+pub(crate) async fn channel_over(link: Link, address: &str, identity: &Identity) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| Error::invalid(format!("agent address `{address}`: {}", root_cause(&error))))?
         .connect_timeout(CONNECT_TIMEOUT)
@@ -228,6 +247,12 @@ pub(crate) async fn channel(address: &str, identity: &Identity) -> Result<Channe
         // hangs or speaks another protocol.
         .http2_keep_alive_interval(CONNECT_TIMEOUT)
         .keep_alive_timeout(CONNECT_TIMEOUT);
+    let endpoint = match link {
+        Link::Local => endpoint,
+        Link::Distant => endpoint
+            .keep_alive_timeout(DISTANT_PING_TIMEOUT)
+            .initial_connection_window_size(DISTANT_WINDOW_BYTES),
+    };
     transport::connect(&endpoint, identity).await.map_err(|error| {
         Error::unreachable(format!(
             "cannot connect to the agent at {address} ({})",

@@ -9,7 +9,7 @@ use weft_metadata::client::{ClientError, MetadataClient};
 use weft_security::{BootstrapSecret, Identity};
 use weft_state::{ClusterMap, Command, Reply};
 
-use crate::agent::IN_NO_CLUSTER;
+use crate::agent::{IN_NO_CLUSTER, Link};
 use crate::{Error, ErrorKind, Result, events, refusal, validate};
 
 /// Default for [`Client::with_timeout`].
@@ -40,6 +40,7 @@ pub struct Client {
     pub(crate) allows_less_protection: bool,
     /// The secret to prove to agents that have not joined a cluster.
     pub(crate) bootstrap_secret: Option<BootstrapSecret>,
+    pub(crate) link: Link,
 }
 
 impl Client {
@@ -62,6 +63,7 @@ impl Client {
             actor: events::local_actor(),
             allows_less_protection: false,
             bootstrap_secret: None,
+            link: Link::Local,
         })
     }
 

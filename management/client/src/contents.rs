@@ -39,7 +39,7 @@ pub struct Contents {
     client: Client,
     /// `VOLUME` or `VOLUME@SNAPSHOT`, for messages.
     name: String,
-    volume: VolumeId,
+    pub(crate) volume: VolumeId,
     snapshot: Option<SnapshotId>,
     size_bytes: u64,
     owner: Arc<Mutex<Option<OwnerConnection>>>,
@@ -88,7 +88,9 @@ impl Client {
 
     /// Connects to the data service of the agent at `address`.
     pub(crate) async fn data(&self, address: &str) -> Result<DataClient<Channel>> {
-        Ok(DataClient::new(agent::channel(address, self.identity()).await?))
+        Ok(DataClient::new(
+            agent::channel_over(self.link, address, self.identity()).await?,
+        ))
     }
 }
 

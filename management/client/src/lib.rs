@@ -68,6 +68,7 @@ mod quorum;
 mod rebuild;
 mod reencode;
 mod refusal;
+mod replication;
 mod salvage;
 mod scrub;
 mod secrets;
@@ -124,6 +125,10 @@ pub use protection::{GapInfo, ProtectionInfo};
 pub use qos::{ChangedQos, QosChange};
 pub use rebuild::RebuildStatus;
 pub use reencode::{ChangedGeometry, ReencodeProgress};
+pub use replication::{
+    Drill, EndedReplication, RecoveryPoint, ReplicationChange, ReplicationInfo, ReplicationSpec,
+    ReplicationState,
+};
 pub use salvage::{PendingSalvage, SalvageReport};
 pub use scrub::{ScrubStatus, StartedScrub};
 pub use secrets::{AgentHost, RevealedSecrets, SecretSummary, parse_secret};

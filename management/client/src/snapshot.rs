@@ -90,7 +90,7 @@ pub struct SnapshotInfo {
     pub allowed_hosts: Vec<Nqn>,
     /// The holds that keep the snapshot from being deleted, set by operators or by running exports and backups.
     pub holds: Vec<String>,
-    /// Whether Weft took the snapshot for an export or a backup.
+    /// Whether Weft took the snapshot for an export, a backup or a replication.
     pub internal: bool,
 }
 
@@ -242,7 +242,8 @@ impl Client {
     /// Deletes a snapshot. Its space is freed in the background.
     ///
     /// # Errors
-    /// `Refused` if the snapshot has clones or holds, or if it has hosts and `force` is not set.
+    /// `Refused` if the snapshot has clones or holds, or if it has hosts or is a point of a replication and
+    /// `force` is not set.
     pub async fn delete_snapshot(&self, volume: &str, name: &str, force: bool) -> Result<SnapshotInfo> {
         let map = self.map().await?;
         let found = volume_named(&map, volume)?;
@@ -253,6 +254,12 @@ impl Client {
                     "run `weft volume detach {volume}@{name} --host {host}` first, or delete it with --force"
                 )),
             );
+        }
+        if snapshot.point.is_some() && found.services.replica().is_none() && !force {
+            return Err(Error::refused(format!(
+                "snapshot {volume}@{name} is a point of a replication, and without it the other site may have to copy everything"
+            ))
+            .with_hint("delete it with --force"));
         }
         let delete = ServiceCommand::DeleteSnapshot {
             volume: found.id,

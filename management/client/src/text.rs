@@ -57,6 +57,14 @@ pub(crate) fn as_display<S: Serializer>(value: &impl Display, serializer: S) -> 
     serializer.collect_str(value)
 }
 
+/// Formats seconds since 1970 in UTC, as in RFC 3339.
+pub(crate) fn format_time(unix_seconds: u64) -> String {
+    // Later times have no such form.
+    const YEAR_10000: u64 = 253_402_300_800;
+    let time = std::time::UNIX_EPOCH + Duration::from_secs(unix_seconds.min(YEAR_10000 - 1));
+    humantime::format_rfc3339_seconds(time).to_string()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

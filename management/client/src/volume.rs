@@ -183,6 +183,8 @@ pub enum VolumeState {
     WaitingForFilter,
     /// The cluster is shut down, and opens the volume when it resumes.
     Closed,
+    /// The volume follows another site, so no host can use it before a promotion.
+    Replica,
 }
 
 impl fmt::Display for VolumeState {
@@ -197,6 +199,7 @@ impl fmt::Display for VolumeState {
             Self::Locked => "locked",
             Self::WaitingForBase => "waiting for its base or store",
             Self::Unfinished => "unfinished",
+            Self::Replica => "replica",
             Self::WaitingForFilter => "waiting for a filter",
         })
     }
@@ -490,7 +493,7 @@ impl Client {
         let volume = volume_named(&map, name)?;
         // Skip the check for a volume that is already being deleted, so that a repeated call waits for the first deletion.
         if volume.allows(Operation::Maintain) {
-            volume.check_allows(Operation::Change)?;
+            volume.check_allows(Operation::Write)?;
         }
         if !force && !volume.allowed_hosts.is_empty() {
             let users = users(self, &map, volume).await.join(", ");
@@ -571,6 +574,7 @@ impl VolumeState {
             Phase::Serving { .. } if status.lacks_base => Self::WaitingForBase,
             Phase::Serving { .. } if !owners.is_readable(volume, health) => Self::WaitingForDrives,
             Phase::Serving { .. } if volume.kind() == Kind::Unfinished => Self::Unfinished,
+            Phase::Serving { .. } if volume.kind() == Kind::Replica => Self::Replica,
             Phase::Serving { .. } => Self::Serving,
             Phase::Deleting { .. } => Self::Deleting,
         }

@@ -212,8 +212,10 @@ fn is_served(details: &VolumeDetails) -> bool {
     // Only the owner's report tells that a key or a filter is missing.
     let services = &details.volume.services;
     let needs_report = services.key.is_some() || !services.filters.is_empty();
-    matches!(details.state, VolumeState::Serving | VolumeState::Unfinished)
-        && (has_report(details) || !needs_report)
+    matches!(
+        details.state,
+        VolumeState::Serving | VolumeState::Unfinished | VolumeState::Replica
+    ) && (has_report(details) || !needs_report)
 }
 
 fn is_lost(details: &VolumeDetails) -> bool {

@@ -37,7 +37,10 @@ use super::{BoundedListener, Limits, Table, lock};
 const PING_AFTER: Duration = Duration::from_secs(30);
 
 /// The methods that carry the contents of volumes.
-const BULK_METHODS: [&str; 6] = [
+const BULK_METHODS: [&str; 9] = [
+    "/weft.admin.v1.Data/ListPoint",
+    "/weft.admin.v1.Data/ReadPoint",
+    "/weft.admin.v1.Data/WriteReplica",
     "/weft.admin.v1.Data/ListBlocks",
     "/weft.admin.v1.Data/HashBlocks",
     "/weft.admin.v1.Data/ReadBlocks",

@@ -1,0 +1,274 @@
+//! Replication between two clusters, as an operator sets it up and fails it over.
+
+mod failover;
+mod info;
+mod link;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use weft_proto::id::VolumeId;
+use weft_state::map::Volume;
+use weft_state::model::Operation;
+use weft_state::services::replication::{Group, NewReplica, PlanChange, ReplicationCommand, Site};
+use weft_state::settings::Derivation;
+use weft_state::{ClusterMap, Feature};
+
+pub use failover::{Drill, EndedReplication};
+pub use info::{RecoveryPoint, ReplicationInfo, ReplicationState};
+
+use crate::{Client, Error, Result, VolumeOptions, VolumeSpec, validate};
+
+/// A new group of replicas.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ReplicationSpec {
+    /// The group's name. Default: the name of the first replica.
+    pub name: Option<String>,
+    /// The peer's volumes, each as `VOLUME`, or as `VOLUME=NAME` for a replica with another name.
+    pub volumes: Vec<String>,
+    /// The name of the peer in the agents' configuration.
+    pub peer: String,
+    /// The interval of the cycles.
+    pub every: Duration,
+    /// The limit on the group's data on the link, or 0 for none.
+    pub max_bytes_per_second: u64,
+    /// The replicas' pool, erasure code and compression. The other settings come from the sources.
+    pub options: VolumeOptions,
+}
+
+impl ReplicationSpec {
+    /// Returns a group of replicas in the default pool, without a limit on bandwidth.
+    #[must_use]
+    pub fn new(volumes: Vec<String>, peer: impl Into<String>, every: Duration) -> Self {
+        Self {
+            name: None,
+            volumes,
+            peer: peer.into(),
+            every,
+            max_bytes_per_second: 0,
+            options: VolumeOptions::default(),
+        }
+    }
+
+    /// Returns the name of each source, and the name of its replica.
+    fn names(&self) -> Result<Vec<(&str, &str)>> {
+        let names = self.volumes.iter();
+        let names = Vec::from_iter(names.map(|text| text.split_once('=').unwrap_or((text, text))));
+        for (index, (source, replica)) in names.iter().enumerate() {
+            validate::name("volume name", source)?;
+            validate::name("volume name", replica)?;
+            if names[..index]
+                .iter()
+                .any(|earlier| earlier.0 == *source || earlier.1 == *replica)
+            {
+                return Err(Error::invalid(format!(
+                    "`{}` repeats a volume",
+                    self.volumes[index]
+                )));
+            }
+        }
+        Ok(names)
+    }
+
+    fn replica_of(&self, source: &Volume, name: &str) -> VolumeSpec {
+        let mut options = VolumeOptions::of(&ClusterMap::default(), source).inherited(Derivation::Restore);
+        let mut chosen = VolumeOptions::default();
+        chosen.pool.clone_from(&self.options.pool);
+        chosen.geometry = self.options.geometry;
+        chosen.no_redundancy = self.options.no_redundancy;
+        chosen.compression = self.options.compression;
+        options.overlay(&chosen);
+        VolumeSpec::with_options(name, options)
+    }
+}
+
+/// The settings of a group to change.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ReplicationChange {
+    /// The name of the other site in the agents' configuration.
+    pub peer: Option<String>,
+    /// The interval of the cycles.
+    pub every: Option<Duration>,
+    /// The limit on the group's data on the link, or 0 for none.
+    pub max_bytes_per_second: Option<u64>,
+    /// Whether the cycles are stopped.
+    pub paused: Option<bool>,
+}
+
+fn group_named<'a>(map: &'a ClusterMap, name: &str) -> Result<Group<'a>> {
+    map.replication_group(name).ok_or_else(|| {
+        let groups = map.replication_groups();
+        let error = Error::not_found("replication", name, groups.iter().map(Group::name));
+        let has_volume = |group: &&Group<'_>| group.members.iter().any(|member| member.name == name);
+        match groups.iter().find(has_volume) {
+            Some(group) => error.with_hint(format!("volume {name} is in replication {}", group.name())),
+            None => error,
+        }
+    })
+}
+
+fn source_named<'a>(site: &'a Site, name: &str) -> Result<&'a Volume> {
+    let found = site.volumes.iter().find(|volume| volume.name == name);
+    found.ok_or_else(|| {
+        Error::not_found("volume", name, site.volumes.iter().map(|volume| &volume.name)).with_hint(
+            "these are the peer's volumes that its credential names; see `weft credential set` at that site",
+        )
+    })
+}
+
+impl Client {
+    /// Creates a replica of each of a peer's volumes, and starts the first copy. Repeating the call completes a group whose
+    /// creation was interrupted.
+    ///
+    /// # Errors
+    /// As [`Client::create_volume`]. `NotFound` if no agent has the peer. `Refused` if the peer does not reply, a source has
+    /// a replica, or a source is encrypted and a cluster is open. No replica is left then.
+    pub async fn create_replication(&self, spec: &ReplicationSpec) -> Result<ReplicationInfo> {
+        let names = spec.names()?;
+        let first = names
+            .first()
+            .ok_or_else(|| Error::invalid("name at least one volume"))?;
+        let name = spec.name.as_deref().unwrap_or(first.1);
+        validate::name("replication name", name)?;
+        let map = self.map().await?;
+        map.require(Feature::Replication)?;
+        let site = self.peer_site(&map, &spec.peer).await?;
+        let mut replicas = Vec::new();
+        for (source, replica) in &names {
+            let source = source_named(&site, source)?;
+            let is_added = map.replication_group(name).is_some_and(|group| {
+                let is_same =
+                    |member: &&Volume| member.name == *replica && member.lineage() == source.lineage();
+                group.plan().peer.is_none()
+                    && group.recovery_point().is_none()
+                    && group.members.iter().any(is_same)
+            });
+            if !is_added {
+                source.check_allows(Operation::Use)?;
+                map.check_source(&site, source).map_err(Error::refused)?;
+                replicas.push((source, spec.replica_of(source, replica)));
+            }
+        }
+        let mut added = Vec::new();
+        let outcome = async {
+            for (source, replica) in &replicas {
+                let new = self.new_volume(&map, replica).await?;
+                let key = if replica.encrypt {
+                    Some(self.new_volume_key(&map, new.uuid).await?)
+                } else {
+                    None
+                };
+                added.push(new.uuid);
+                let add = ReplicationCommand::Add(Box::new(NewReplica {
+                    new,
+                    key,
+                    group: name.to_owned(),
+                    lineage: source.lineage(),
+                    partner: site.cluster,
+                    every_seconds: spec.every.as_secs(),
+                }));
+                self.propose_volume(&map, replica, add.into()).await?;
+            }
+            let change = PlanChange {
+                peer: Some(spec.peer.clone()),
+                every_seconds: Some(spec.every.as_secs()),
+                max_bytes_per_second: Some(spec.max_bytes_per_second),
+                is_paused: None,
+            };
+            self.propose_replication(ReplicationCommand::Set {
+                group: name.to_owned(),
+                change,
+            })
+            .await
+        };
+        if let Err(error) = outcome.await {
+            // If this fails too, health names the group, which has no peer.
+            let _ = self.remove_new_replicas(name, &added).await;
+            return Err(error);
+        }
+        self.replication(name).await
+    }
+
+    async fn remove_new_replicas(&self, group: &str, uuids: &[[u8; 16]]) -> Result<()> {
+        let map = self.map().await?;
+        let added = map
+            .existing_volumes()
+            .filter(|volume| uuids.contains(&volume.uuid));
+        let volumes: BTreeSet<VolumeId> = added.map(|volume| volume.id).collect();
+        let remove = ReplicationCommand::Remove {
+            group: group.to_owned(),
+            volumes: volumes.clone(),
+        };
+        self.propose_replication(remove).await?;
+        self.wait_until(|map| volumes.iter().all(|id| !map.volumes.contains_key(id)))
+            .await
+            .map(drop)
+    }
+
+    /// Lists the replications in which this cluster has the primaries or the replicas.
+    pub async fn replications(&self) -> Result<Vec<ReplicationInfo>> {
+        let map = self.map().await?;
+        let now = self.cluster_time().await?;
+        let groups = map.replication_groups();
+        Ok(groups
+            .iter()
+            .map(|group| ReplicationInfo::new(&map, group, now))
+            .collect())
+    }
+
+    /// Returns the state of one replication.
+    pub async fn replication(&self, name: &str) -> Result<ReplicationInfo> {
+        let map = self.map().await?;
+        let now = self.cluster_time().await?;
+        Ok(ReplicationInfo::new(&map, &group_named(&map, name)?, now))
+    }
+
+    /// Changes the settings of a replication. A running cycle goes on with the new settings, and a paused cycle resumes where
+    /// it has stopped.
+    ///
+    /// # Errors
+    /// `Refused` for a value out of range, or for a peer that does not reply or is another cluster.
+    pub async fn change_replication(
+        &self,
+        name: &str,
+        change: &ReplicationChange,
+    ) -> Result<ReplicationInfo> {
+        let map = self.map().await?;
+        let group = group_named(&map, name)?;
+        if let Some(peer) = &change.peer {
+            let site = self.peer_site(&map, peer).await?;
+            group.pair_with(&map, &site).map_err(Error::refused)?;
+        }
+        let change = PlanChange {
+            peer: change.peer.clone(),
+            every_seconds: change.every.map(|every| every.as_secs()),
+            max_bytes_per_second: change.max_bytes_per_second,
+            is_paused: change.paused,
+        };
+        self.propose_replication(ReplicationCommand::Set {
+            group: name.to_owned(),
+            change,
+        })
+        .await?;
+        self.replication(name).await
+    }
+
+    /// Requests a cycle whose point has every write that the source has acknowledged so far. With `is_full` the cycle copies
+    /// all data. The cycle has ended once [`ReplicationInfo::answered_request`] reaches [`ReplicationInfo::last_request`] of
+    /// the result.
+    ///
+    /// # Errors
+    /// `Refused` for a primary, and for a replication that is paused or has no peer.
+    pub async fn sync_replication(&self, name: &str, is_full: bool) -> Result<ReplicationInfo> {
+        let request = group_named(&self.map().await?, name)?.requested() + 1;
+        self.propose_replication(ReplicationCommand::Sync {
+            group: name.to_owned(),
+            request,
+            is_full,
+        })
+        .await?;
+        self.replication(name).await
+    }
+}

@@ -1,0 +1,324 @@
+//! Changes of a group's role: demotion, promotion, drills, and the end of a replication.
+
+use std::collections::BTreeSet;
+
+use schemars::JsonSchema;
+use serde::Serialize;
+use weft_proto::id::VolumeId;
+use weft_state::ClusterMap;
+use weft_state::map::Volume;
+use weft_state::model::Operation;
+use weft_state::services::replication::{Group, PointId, ReplicationCommand};
+
+use super::{RecoveryPoint, ReplicationInfo, group_named};
+use crate::{Client, Error, Result, format_bytes, unix_now, validate};
+
+/// The clones of a drill.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Drill {
+    /// The point that the clones start from.
+    pub point: RecoveryPoint,
+    /// The names of the clones, which are ordinary volumes.
+    pub volumes: Vec<String>,
+}
+
+/// Volumes that have left their replication.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct EndedReplication {
+    /// The name of the replication.
+    pub name: String,
+    /// The volumes that are now ordinary volumes.
+    pub kept: Vec<String>,
+    /// The point to which the kept replicas were reverted; `None` for primaries.
+    pub point: Option<RecoveryPoint>,
+    /// The replicas that were deleted, because their first copy had not finished.
+    pub deleted: Vec<String>,
+}
+
+fn recovery_point(group: &Group<'_>) -> Result<(PointId, RecoveryPoint)> {
+    let (id, snapshot) = group
+        .recovery_point()
+        .ok_or_else(|| Error::refused(group.lacks_point()))?;
+    let point = RecoveryPoint {
+        name: snapshot.name.clone(),
+        taken_at: snapshot.created_at,
+    };
+    Ok((id, point))
+}
+
+impl Client {
+    /// Waits until `is_done` holds for each of `volumes` that exists.
+    async fn wait_for_members(
+        &self,
+        what: &str,
+        volumes: &[VolumeId],
+        is_done: fn(&Volume) -> bool,
+    ) -> Result<ClusterMap> {
+        let all_done = |map: &ClusterMap| volumes.iter().filter_map(|id| map.volumes.get(id)).all(is_done);
+        let (has_finished, map) = self.wait_until(all_done).await?;
+        if !has_finished {
+            let seconds = self.timeout.as_secs();
+            return Err(Error::refused(format!(
+                "{what} did not finish within {seconds} s and is still in progress"
+            ))
+            .with_hint("`weft health` says why a volume is not served; then repeat the command"));
+        }
+        Ok(map)
+    }
+
+    /// Reads the map once no snapshot of the group is being taken, or at the timeout.
+    async fn settled_map(&self, name: &str) -> Result<ClusterMap> {
+        let is_settled = |map: &ClusterMap| {
+            map.replication_group(name)
+                .is_none_or(|group| group.is_primary() || group.unsettled_member().is_none())
+        };
+        Ok(self.wait_until(is_settled).await?.1)
+    }
+
+    /// Closes a group's primaries to hosts and takes their final point, to which the other site can then be promoted. The
+    /// volumes follow the other site once that site is the primary.
+    ///
+    /// # Errors
+    /// `Refused` if a volume is attached, if the volumes are replicas already, or at the timeout.
+    pub async fn demote_replication(&self, name: &str) -> Result<ReplicationInfo> {
+        let map = self.map().await?;
+        let group = group_named(&map, name)?;
+        if group.is_replica() && group.yielded().is_none() {
+            return Err(Error::refused(format!(
+                "this site has the replicas of {name}, and no primary to demote"
+            )));
+        }
+        let members = group.ids();
+        self.wait_for_withdrawals(&map, |volume| members.contains(&volume.id))
+            .await?;
+        self.propose_replication(ReplicationCommand::Demote {
+            group: name.to_owned(),
+            term: group.term(),
+            point: PointId(rand::random_range(PointId::RANGE)),
+            seed: rand::random(),
+            at: unix_now(),
+        })
+        .await?;
+        let is_demoted = |volume: &Volume| {
+            let services = &volume.services;
+            services.final_point().is_some()
+                || services.replica().is_none_or(|replica| replica.yielded.is_none())
+        };
+        self.wait_for_members(&format!("the demotion of {name}"), &members, is_demoted)
+            .await?;
+        self.replication(name).await
+    }
+
+    /// Makes a group's replicas the primaries, and waits until hosts can be attached.
+    ///
+    /// Without `forced_to` the other site must be demoted, and the call first copies that site's last writes. Otherwise the
+    /// call does not ask the other site, and `forced_to` must name the group's recovery point.
+    ///
+    /// # Errors
+    /// `Refused` if the promotion needs force, if `forced_to` is another point, or at the timeout.
+    pub async fn promote_replication(&self, name: &str, forced_to: Option<&str>) -> Result<ReplicationInfo> {
+        let mut map = self.settled_map(name).await?;
+        if !group_named(&map, name)?.is_primary() {
+            let mut wanted = None;
+            if forced_to.is_none() {
+                wanted = Some(self.copy_final_point(&map, name).await?);
+                map = self.settled_map(name).await?;
+            }
+            let group = group_named(&map, name)?;
+            let (id, point) = recovery_point(&group)?;
+            if let Some(given) = forced_to.filter(|given| *given != point.name) {
+                return Err(Error::refused(format!(
+                    "the recovery point of {name} is {}, and not {given}",
+                    point.name
+                ))
+                .with_hint("see `weft replication status`, and repeat the command"));
+            }
+            self.propose_replication(group.promotion(wanted.unwrap_or(id), forced_to.is_some()))
+                .await?;
+        }
+        let is_open = |volume: &Volume| volume.services.pending_revert().is_none();
+        let members = group_named(&map, name)?.ids();
+        let map = self
+            .wait_for_members(&format!("the promotion of {name}"), &members, is_open)
+            .await?;
+        if !group_named(&map, name)?.is_primary() {
+            return Err(Error::refused(format!(
+                "replication {name} was demoted meanwhile"
+            )));
+        }
+        self.replication(name).await
+    }
+
+    /// Checks that the other site is demoted, waits until its final point has arrived, and returns that point.
+    async fn copy_final_point(&self, map: &ClusterMap, name: &str) -> Result<PointId> {
+        let group = group_named(map, name)?;
+        let with_force = |reason: String| match recovery_point(&group) {
+            Ok((_, point)) => Error::refused(reason).with_hint(format!(
+                "if that site is lost, `weft replication promote {name} --force` goes to {}, of {}",
+                point.name,
+                crate::text::format_time(point.taken_at)
+            )),
+            Err(_) => Error::refused(reason),
+        };
+        let lacks_peer =
+            || format!("the other site cannot be asked before `weft replication set {name} --peer NAME`");
+        let peer = group
+            .plan()
+            .peer
+            .as_ref()
+            .ok_or_else(|| with_force(lacks_peer()))?;
+        let site = self
+            .peer_site(map, peer)
+            .await
+            .map_err(|error| with_force(error.message().to_owned()))?;
+        let pairing = group.pair_with(map, &site).map_err(with_force)?;
+        let point = pairing.planned_promotion().map_err(with_force)?;
+        let has_point = |group: &Group<'_>| group.recovery_point().is_some_and(|(newest, _)| newest == point);
+        let mut map = map.clone();
+        if !has_point(&group) {
+            let request = self.sync_replication(name, false).await?.last_request;
+            let has_ended = |map: &ClusterMap| {
+                map.replication_group(name)
+                    .is_none_or(|group| has_point(&group) || group.has_answered(request))
+            };
+            map = self.wait_until(has_ended).await?.1;
+        }
+        let group = group_named(&map, name)?;
+        if !has_point(&group) {
+            let left = group.left_bytes().filter(|_| group.is_copying());
+            let progress = left.map(|left| format!("{} is left", format_bytes(left)));
+            let detail = group
+                .record
+                .error
+                .clone()
+                .or(progress)
+                .map_or(String::new(), |text| format!(" ({text})"));
+            return Err(Error::refused(format!(
+                "the last writes of the other site have not arrived yet{detail}"
+            ))
+            .with_hint(format!(
+                "run `weft replication sync {name} --wait`, and then repeat the command"
+            )));
+        }
+        if let Some(damaged) = group.members.iter().find(|member| map.may_lack_blocks(member.id)) {
+            return Err(
+                Error::refused(format!("replica {} has lost data", damaged.name)).with_hint(format!(
+                    "promote the other site again with --force, and run `weft replication sync {name} --full`"
+                )),
+            );
+        }
+        Ok(point)
+    }
+
+    /// Clones every volume of a group at the recovery point, each under its name with `suffix`. Replication goes on.
+    ///
+    /// # Errors
+    /// As [`Client::clone_volume`]. `Refused` before the first copy has finished. No clone is left then.
+    pub async fn drill_replication(&self, name: &str, suffix: &str) -> Result<Drill> {
+        loop {
+            let map = self.map().await?;
+            let group = group_named(&map, name)?;
+            if group.is_primary() {
+                return Err(Error::refused(format!("this site has the primary of {name}"))
+                    .with_hint("run the drill at the other site"));
+            }
+            let (id, point) = recovery_point(&group)?;
+            let mut volumes = Vec::new();
+            let Err(error) = self.clone_members(&group, id, suffix, &mut volumes).await else {
+                return Ok(Drill { point, volumes });
+            };
+            for clone in &volumes {
+                self.discard_volume(clone).await?;
+            }
+            // A cycle may have replaced the point between two clones.
+            if recovery_point(&group_named(&self.map().await?, name)?)?.0 == id {
+                return Err(error);
+            }
+        }
+    }
+
+    async fn clone_members(
+        &self,
+        group: &Group<'_>,
+        point: PointId,
+        suffix: &str,
+        clones: &mut Vec<String>,
+    ) -> Result<()> {
+        for member in &group.members {
+            let name = format!("{}{suffix}", member.name);
+            validate::name("volume name", &name)?;
+            let found = member.services.ready_point(point);
+            let (_, snapshot) = found.ok_or_else(|| Error::refused(group.lacks_point()))?;
+            let spec = self.clone_spec(&member.name, &snapshot.name, &name).await?;
+            self.clone_volume(&member.name, &snapshot.name, &spec).await?;
+            clones.push(name);
+        }
+        Ok(())
+    }
+
+    /// Ends the replication of `volumes` at this site, or of the whole group if `volumes` is empty. The other site keeps its
+    /// volumes. A replica becomes an ordinary volume at the recovery point, or is deleted if its first copy has not finished.
+    ///
+    /// # Errors
+    /// `Refused` for replicas without `force`, or at the timeout.
+    pub async fn delete_replication(
+        &self,
+        name: &str,
+        volumes: &[String],
+        force: bool,
+    ) -> Result<EndedReplication> {
+        let map = self.settled_map(name).await?;
+        let group = group_named(&map, name)?;
+        let names = || group.members.iter().map(|member| &member.name);
+        if let Some(unknown) = volumes
+            .iter()
+            .find(|volume| !names().any(|known| known == *volume))
+        {
+            return Err(Error::not_found("volume", unknown, names()));
+        }
+        let ending = group
+            .members
+            .iter()
+            .filter(|member| volumes.is_empty() || volumes.contains(&member.name));
+        let ending = Vec::from_iter(ending);
+        let has_replicas = ending.iter().any(|member| member.services.replica().is_some());
+        let point = recovery_point(&group)
+            .ok()
+            .map(|(_, point)| point)
+            .filter(|_| has_replicas);
+        if let Some(point) = point.as_ref().filter(|_| !force) {
+            let message = format!(
+                "the replicas would become ordinary volumes with the contents of {}, and could not follow the other site again",
+                point.name
+            );
+            return Err(Error::refused(message).with_hint("repeat the command with --force"));
+        }
+        let ids = Vec::from_iter(ending.iter().map(|member| member.id));
+        let volumes = BTreeSet::from_iter(ids.iter().copied());
+        self.propose_replication(ReplicationCommand::Remove {
+            group: name.to_owned(),
+            volumes,
+        })
+        .await?;
+        let has_ended = |volume: &Volume| {
+            volume.allows(Operation::Maintain) && volume.services.pending_revert().is_none()
+        };
+        let map = self
+            .wait_for_members(&format!("the deletion of {name}"), &ids, has_ended)
+            .await?;
+        let names = |is_kept: bool| {
+            let chosen = ending
+                .iter()
+                .filter(|member| map.volumes.contains_key(&member.id) == is_kept);
+            chosen.map(|member| member.name.clone()).collect()
+        };
+        Ok(EndedReplication {
+            name: name.to_owned(),
+            kept: names(true),
+            point,
+            deleted: names(false),
+        })
+    }
+}

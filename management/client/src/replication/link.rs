@@ -1,0 +1,151 @@
+//! The calls that cross the link between two sites, and the other calls of a replication's runner.
+
+use std::path::Path;
+
+use tonic::transport::Channel;
+use weft_proto::grpc::admin::data_client::DataClient;
+use weft_proto::grpc::admin::{
+    Extents, ListPointReply, ListPointRequest, Range, ReadPointRequest, ShowPeerRequest, WriteReplicaRequest,
+};
+use weft_state::ClusterMap;
+use weft_state::map::Volume;
+use weft_state::services::replication::{PointId, ReplicationCommand, Site};
+
+use crate::{Client, Contents, CredentialStore, Error, ErrorKind, Result, agent, validate, view};
+
+/// The largest description of a site. An open cluster shows all its volumes.
+const SITE_BYTES_MAX: usize = 64 << 20;
+
+#[doc(hidden)]
+impl Client {
+    /// Creates a client of another site, with connections that suit a slow or long link.
+    ///
+    /// # Errors
+    /// `Invalid` for a malformed address, or a file that is no credential.
+    pub fn of_peer(addresses: &[String], credential: Option<&Path>) -> Result<Self> {
+        let mut client = Self::new(addresses)?;
+        if credential.is_some() {
+            client = client.with_identity(CredentialStore::open(credential)?.identity());
+        }
+        client.link = agent::Link::Distant;
+        Ok(client)
+    }
+
+    /// Reads this client's cluster as a site.
+    pub async fn site(&self) -> Result<Site> {
+        let site = self.map().await?.as_site();
+        site.ok_or_else(|| Error::refused("the cluster has not been created"))
+    }
+
+    /// Has an agent with `peer` in its configuration read that site. The runner is asked first.
+    pub(super) async fn peer_site(&self, map: &ClusterMap, peer: &str) -> Result<Site> {
+        validate::name("peer name", peer)?;
+        let mut nodes = Vec::from_iter(
+            map.nodes
+                .values()
+                .filter(|node| view::node_is_up(node) && !node.witness),
+        );
+        nodes.sort_by_key(|node| map.peers.get(peer) != Some(&node.id));
+        for node in nodes {
+            let address = &node.control_address;
+            let ask = async {
+                let mut data = self
+                    .data(address)
+                    .await?
+                    .max_decoding_message_size(SITE_BYTES_MAX);
+                agent::reply(
+                    address,
+                    data.show_peer(ShowPeerRequest {
+                        peer: peer.to_owned(),
+                    })
+                    .await,
+                )
+            };
+            match ask.await {
+                Ok(reply) => {
+                    let malformed =
+                        |error| Error::new(ErrorKind::Other, format!("node {}: {error}", node.name));
+                    return serde_json::from_slice(&reply.site).map_err(malformed);
+                }
+                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Err(Error::new(
+            ErrorKind::NotFound,
+            format!("no node that is up has the peer {peer}"),
+        )
+        .with_hint("add it under [[peer]] to the agents' configuration, and restart the agents"))
+    }
+
+    /// Proposes a step of a replication.
+    pub async fn propose_replication(&self, command: ReplicationCommand) -> Result<()> {
+        self.propose(command.into()).await.map(drop)
+    }
+
+    /// Polls the map until `condition` holds. Returns `None` at the client's timeout.
+    pub async fn map_once(&self, condition: impl Fn(&ClusterMap) -> bool) -> Result<Option<ClusterMap>> {
+        let (holds, map) = self.wait_until(condition).await?;
+        Ok(holds.then_some(map))
+    }
+
+    /// Opens a volume for the calls of a cycle.
+    #[must_use]
+    pub fn cycle_contents(&self, volume: &Volume) -> Contents {
+        Contents::new(self, volume, None)
+    }
+}
+
+#[doc(hidden)]
+impl Contents {
+    /// Lists a page of what turns the point `since`, or any contents for `None`, into the point `until`.
+    pub async fn list_point(
+        &self,
+        since: Option<PointId>,
+        until: PointId,
+        offset: u64,
+    ) -> Result<ListPointReply> {
+        let request = ListPointRequest {
+            volume_id: self.volume.0,
+            since: since.map_or(0, |point| point.0),
+            until: until.0,
+            offset,
+        };
+        // A page has up to 4096 ranges for each layer between the points.
+        let list = |owner: DataClient<Channel>| async move {
+            owner
+                .max_decoding_message_size(SITE_BYTES_MAX)
+                .list_point(request)
+                .await
+        };
+        self.call(list).await
+    }
+
+    /// Reads `ranges` of a point.
+    pub async fn read_point(&self, point: PointId, ranges: Vec<Range>) -> Result<Extents> {
+        let request = ReadPointRequest {
+            volume_id: self.volume.0,
+            point: point.0,
+            ranges,
+        };
+        let read = |mut owner: DataClient<Channel>| {
+            let request = request.clone();
+            async move { owner.read_point(request).await }
+        };
+        self.call(read).await
+    }
+
+    /// Writes `extents` to a replica whose cycle has this `writer`.
+    pub async fn write_replica(&self, writer: u64, extents: Extents) -> Result<()> {
+        let request = WriteReplicaRequest {
+            volume_id: self.volume.0,
+            writer,
+            extents: Some(extents),
+        };
+        let write = |mut owner: DataClient<Channel>| {
+            let request = request.clone();
+            async move { owner.write_replica(request).await }
+        };
+        self.call(write).await.map(drop)
+    }
+}
