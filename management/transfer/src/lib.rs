@@ -1,5 +1,5 @@
 //! Moves the contents of volumes in and out of a cluster, for the command line and the management API: [`image`] files,
-//! raw streams ([`import`], [`export`]) and [`backup`]s.
+//! raw streams ([`import`], [`export`]), [`backup`]s, and replication between two clusters.
 //!
 //! Nothing is left half done under its final name. The futures are not `Send`.
 
@@ -7,6 +7,8 @@ pub mod backup;
 pub mod export;
 pub mod image;
 pub mod import;
+#[doc(hidden)]
+pub mod replication;
 
 use futures_util::future::LocalBoxFuture;
 use weft_client::{Error, ErrorKind, Result};

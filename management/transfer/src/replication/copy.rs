@@ -1,0 +1,245 @@
+//! Copies the differences of a cycle, volume by volume, and records the progress.
+
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures_util::stream::{self, TryStreamExt as _};
+use tokio::time::Instant;
+use weft_client::{CHUNK_BYTES, Contents, Error, ErrorKind, Result};
+use weft_proto::grpc::admin::{Extents, Range};
+use weft_proto::id::VolumeId;
+use weft_state::services::replication::{Cycle, Group, ReplicationCommand};
+
+use super::Link;
+use super::batches::{Batch, Page, bytes_of};
+use super::window::BATCHES_MAX;
+
+/// The interval at which the progress is committed. An interrupted cycle repeats about this much work.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
+
+/// A shorter cycle does not count what is left.
+const COUNT_AFTER: Duration = Duration::from_secs(1);
+
+/// One volume's part of a cycle.
+pub(super) struct Member {
+    id: VolumeId,
+    source: Contents,
+    replica: Contents,
+    /// As it was when this runner started to copy.
+    cycle: Cycle,
+    /// The size of the target, which the replica may exceed.
+    target_bytes: u64,
+    done_offset: Cell<u64>,
+    copied_bytes: Cell<u64>,
+    /// The data from `cycle.done_offset` on, once it is counted.
+    total_bytes: Cell<Option<u64>>,
+}
+
+impl Member {
+    pub(super) fn new(
+        id: VolumeId,
+        source: Contents,
+        replica: Contents,
+        cycle: Cycle,
+        target_bytes: u64,
+    ) -> Self {
+        Self {
+            id,
+            source,
+            replica,
+            cycle,
+            target_bytes,
+            done_offset: Cell::new(cycle.done_offset),
+            copied_bytes: Cell::new(0),
+            total_bytes: Cell::new(None),
+        }
+    }
+
+    async fn page(&self, offset: u64) -> Result<Page> {
+        let size_bytes = self.replica.size_bytes();
+        let reply = self
+            .source
+            .list_point(self.cycle.base, self.cycle.target, offset)
+            .await?;
+        let is_last = reply.next_offset.is_none();
+        let mut page = Page::new(reply, offset, size_bytes)?;
+        if is_last && self.cycle.base.is_none() && self.target_bytes < size_bytes {
+            page.add_zeroes(Range {
+                offset: self.target_bytes,
+                length: size_bytes - self.target_bytes,
+            });
+        }
+        Ok(page)
+    }
+
+    async fn count(&self) -> Result<()> {
+        let mut total = 0;
+        let mut next = Some(self.cycle.done_offset).filter(|offset| *offset < self.target_bytes);
+        while let Some(offset) = next {
+            let reply = self
+                .source
+                .list_point(self.cycle.base, self.cycle.target, offset)
+                .await?;
+            total = bytes_of(&reply.data).saturating_add(total);
+            next = reply.next_offset.filter(|next| *next > offset);
+        }
+        self.total_bytes.set(Some(total));
+        Ok(())
+    }
+
+    fn left_bytes(&self) -> Option<u64> {
+        if self.done_offset.get() >= self.replica.size_bytes() {
+            return Some(0);
+        }
+        let total = self.total_bytes.get().or(self.cycle.left_bytes)?;
+        Some(total.saturating_sub(self.copied_bytes.get()))
+    }
+}
+
+/// The copy of one cycle.
+pub(super) struct Transfer<'a> {
+    link: &'a Link,
+    group: &'a Group<'a>,
+    members: Vec<Member>,
+    writer: u64,
+    /// When the limit on bandwidth allows the next read.
+    next_read_at: Cell<Instant>,
+}
+
+impl<'a> Transfer<'a> {
+    pub(super) fn new(link: &'a Link, group: &'a Group<'a>, members: Vec<Member>, writer: u64) -> Self {
+        Self {
+            link,
+            group,
+            members,
+            writer,
+            next_read_at: Cell::new(Instant::now()),
+        }
+    }
+
+    /// Returns once every member equals the target.
+    pub(super) async fn run(&self) -> Result<()> {
+        let started = Instant::now();
+        let copy = async {
+            for member in &self.members {
+                self.copy(member).await?;
+            }
+            Ok(())
+        };
+        let count = async {
+            tokio::time::sleep(COUNT_AFTER).await;
+            for member in &self.members {
+                // The copy makes the same calls, and reports their errors.
+                let _ = member.count().await;
+            }
+            std::future::pending::<Infallible>().await
+        };
+        let copied = tokio::select! {
+            copied = copy => copied,
+            never = count => match never {},
+            Err(error) = self.record_regularly() => return Err(error),
+        };
+        if self.copied_bytes() == 0 {
+            return copied;
+        }
+        let recorded = self.record(self.copied_bytes(), started.elapsed()).await;
+        copied.and(recorded)
+    }
+
+    fn copied_bytes(&self) -> u64 {
+        self.members.iter().map(|member| member.copied_bytes.get()).sum()
+    }
+
+    async fn record(&self, bytes: u64, time: Duration) -> Result<()> {
+        let progress = |member: &Member| (member.id, (member.done_offset.get(), member.left_bytes()));
+        let command = ReplicationCommand::Progress {
+            group: self.group.name().to_owned(),
+            writer: self.writer,
+            members: self.members.iter().map(progress).collect(),
+            bytes_per_second: (bytes as f64 / time.as_secs_f64()) as u64,
+        };
+        self.link.own.propose_replication(command).await
+    }
+
+    /// Returns only if the cycle has been replaced.
+    async fn record_regularly(&self) -> Result<Infallible> {
+        loop {
+            let started = Instant::now();
+            let before = self.copied_bytes();
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
+            if let Err(error) = self.record(self.copied_bytes() - before, started.elapsed()).await
+                && error.kind() != ErrorKind::Unreachable
+            {
+                return Err(error);
+            }
+        }
+    }
+
+    async fn copy(&self, member: &Member) -> Result<()> {
+        let next_page = |offset: u64| async move {
+            if offset >= member.replica.size_bytes() {
+                return Ok(None);
+            }
+            let page = member.page(offset).await?;
+            let end = page.end().expect("a new page has its end");
+            Ok::<_, Error>(Some((stream::iter(page.map(Ok::<_, Error>)), end)))
+        };
+        let has_connection = Cell::new(false);
+        let start = |batch: Batch| {
+            let is_first = !has_connection.replace(true);
+            async move {
+                // Otherwise each batch of the window would open its own connection to the owner.
+                if is_first && !batch.data.is_empty() {
+                    member
+                        .replica
+                        .write_replica(self.writer, Extents::default())
+                        .await?;
+                }
+                Ok(self.transfer(member, batch))
+            }
+        };
+        let batches = stream::try_unfold(member.cycle.done_offset, next_page).try_flatten();
+        let mut done = std::pin::pin!(batches.and_then(start).try_buffered(BATCHES_MAX));
+        while let Some((offset, bytes)) = done.try_next().await? {
+            member.done_offset.set(offset);
+            member.copied_bytes.set(member.copied_bytes.get() + bytes);
+        }
+        Ok(())
+    }
+
+    /// Returns the batch's `done_offset` and the length of its data.
+    async fn transfer(&self, member: &Member, batch: Batch) -> Result<(u64, u64)> {
+        let bytes = bytes_of(&batch.data);
+        if !batch.zeroes.is_empty() {
+            let zeroes = Extents {
+                zeroes: batch.zeroes,
+                ..Extents::default()
+            };
+            member.replica.write_replica(self.writer, zeroes).await?;
+        }
+        if bytes > 0 {
+            self.pace(bytes).await;
+            let slot = self.link.window.slot().await;
+            let extents = member.source.read_point(member.cycle.target, batch.data).await?;
+            if bytes_of(&extents.ranges).saturating_add(bytes_of(&extents.zeroes)) != bytes {
+                return Err(Error::new(ErrorKind::Other, "the peer has sent a short read"));
+            }
+            let is_large = extents.data.len() as u64 >= CHUNK_BYTES / 2;
+            member.replica.write_replica(self.writer, extents).await?;
+            slot.complete(is_large);
+        }
+        Ok((batch.done_offset, bytes))
+    }
+
+    /// Waits until the group's limit allows a read of `bytes`.
+    async fn pace(&self, bytes: u64) {
+        let limit = self.group.plan().max_bytes_per_second;
+        if limit > 0 {
+            let at = self.next_read_at.get().max(Instant::now());
+            self.next_read_at
+                .set(at + Duration::from_secs_f64(bytes as f64 / limit as f64));
+            tokio::time::sleep_until(at).await;
+        }
+    }
+}
