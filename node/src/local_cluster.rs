@@ -25,7 +25,9 @@ use weft_security::Identity;
 use weft_state::constants::Constants;
 
 use crate::config::fabric::HandOver;
-use crate::config::{ApiConfig, Config, DriveConfig, EncryptionConfig, EngineConfig, FabricConfig};
+use crate::config::{
+    ApiConfig, Config, DriveConfig, EncryptionConfig, EngineConfig, FabricConfig, PeerConfig,
+};
 pub use adapter::Adapter;
 
 /// The ports of an agent: control, NVMe/TCP, discovery and metrics.
@@ -60,6 +62,7 @@ pub struct Agents {
     drive_directories: Vec<PathBuf>,
     encryption: EncryptionConfig,
     api: Option<ApiConfig>,
+    peers: Vec<PeerConfig>,
     /// The numbers of data threads that new agents get, round-robin.
     thread_counts: Vec<usize>,
     hand_overs: Vec<HandOver>,
@@ -131,6 +134,7 @@ impl Agents {
             drive_directories: Vec::new(),
             encryption: EncryptionConfig::default(),
             api: None,
+            peers: Vec::new(),
             thread_counts: Vec::new(),
             hand_overs: Vec::new(),
             media: Vec::new(),
@@ -151,6 +155,33 @@ impl Agents {
     /// Sets the numbers of data threads that the agents added from now on get, round-robin.
     pub fn set_data_threads(&mut self, counts: &[usize]) {
         self.thread_counts = counts.to_vec();
+    }
+
+    /// Gives the agents that are added from now on another site.
+    #[doc(hidden)]
+    pub fn add_peer(&mut self, name: &str, cluster: Vec<String>, credential_file: Option<PathBuf>) {
+        self.peers.push(PeerConfig {
+            name: name.to_owned(),
+            cluster,
+            credential_file,
+        });
+    }
+
+    /// Returns the control addresses of the first `nodes` nodes, which need not have been added.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn first_control_addresses(&self, nodes: usize) -> Vec<String> {
+        let addresses = (0..nodes).filter_map(|index| self.ip_address(index).ok());
+        addresses
+            .map(|address| format!("{address}:{}", PORTS[0]))
+            .collect()
+    }
+
+    fn ip_address(&self, index: usize) -> anyhow::Result<Ipv4Addr> {
+        let host = u8::try_from(index + 1).context("too many nodes")?;
+        let [a, b, c] = self.subnet;
+        let namespace = self.options.namespaces.get(index);
+        Ok(namespace.map_or(Ipv4Addr::new(a, b, c, host), |(_, address)| *address))
     }
 
     /// Sets the values of `fabric.hand_over` that the agents added from now on get, round-robin.
@@ -178,10 +209,7 @@ impl Agents {
     pub fn add(&mut self) -> anyhow::Result<usize> {
         let index = self.list.len();
         let name = format!("n{}", index + 1);
-        let host = u8::try_from(index + 1).context("too many nodes")?;
-        let [a, b, c] = self.subnet;
-        let namespace = self.options.namespaces.get(index);
-        let own = namespace.map_or(Ipv4Addr::new(a, b, c, host), |(_, address)| *address);
+        let own = self.ip_address(index)?;
         let addresses = match self.options.first_address.filter(|_| index == 0) {
             Some(address) => free_ports(address)?,
             None => PORTS.map(|port| SocketAddr::from((own, port))),
@@ -229,6 +257,7 @@ impl Agents {
                 .as_ref()
                 .map(|_| SocketAddr::from((own, crate::config::DEFAULT_API_PORT))),
             api: self.api.clone().unwrap_or_default(),
+            peers: self.peers.clone(),
         };
         let config_path = folder.join("agent.toml");
         fs::write(

@@ -1,7 +1,6 @@
 //! The control plane: starts the agent, handles admin requests, runs the metadata service and shuts the agent down.
 
 mod admin;
-mod backups;
 mod certificates;
 mod data_service;
 mod enrollment;
@@ -16,6 +15,7 @@ mod management;
 mod membership;
 mod recovery;
 pub mod rescue;
+mod runners;
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -216,6 +216,7 @@ impl ControlPlane {
             data.clone(),
             data_dir.join(persisted_guests::FILE),
             repositories.collect(),
+            config.peers.iter().map(|peer| peer.name.clone()).collect(),
         );
         let examiner = examiner::Examiner::new(
             config.clone(),
@@ -399,7 +400,8 @@ impl ControlPlane {
             .try_clone()
             .context("duplicate the control_listen socket")?;
         let listener = tokio::net::TcpListener::from_std(listener).context("control_listen")?;
-        let data = data_service::DataService::new(self.data.clone(), self.cluster_keys.clone());
+        let data =
+            data_service::DataService::new(self.data.clone(), self.cluster_keys.clone(), &self.config.peers);
         let mut routes = Routes::new(AdminServer::new(self.admin.clone())).add_service(DataServer::new(data));
         if let Some(service) = service {
             routes = service.add_to(routes);
@@ -557,7 +559,7 @@ impl ControlPlane {
             inspector: self.inspector.clone(),
         };
         supervisor::spawn("certificate-renewal", certificates.run());
-        backups::start(
+        runners::start(
             &self.config,
             membership.identity.node,
             self.security.clone(),

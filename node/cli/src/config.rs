@@ -73,6 +73,12 @@ fn checked_text(checked: &Checked) -> String {
         let shown = format!("{} ({})", repository.name, repository.location);
         rows.push(vec!["repository".into(), shown]);
     }
+    for peer in &config.peers {
+        rows.push(vec![
+            "peer".into(),
+            format!("{} ({})", peer.name, peer.cluster.join(",")),
+        ]);
+    }
     for drive in &config.drives {
         rows.push(vec![
             "drive".into(),

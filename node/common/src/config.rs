@@ -11,6 +11,7 @@ pub mod fabric;
 mod guests;
 mod limits;
 mod paths;
+mod peer;
 pub mod preflight;
 
 use std::net::SocketAddr;
@@ -29,6 +30,7 @@ pub use drive::DriveConfig;
 pub use encryption::EncryptionConfig;
 pub use guests::{Account, GuestsConfig};
 pub use limits::LimitsConfig;
+pub use peer::PeerConfig;
 
 /// The contents of an agent's configuration file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -106,6 +108,9 @@ pub struct Config {
     /// The certificate and the backup repositories of `api_listen`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub api: ApiConfig,
+    /// The other sites of replications.
+    #[serde(default, rename = "peer", skip_serializing_if = "is_default")]
+    pub peers: Vec<PeerConfig>,
 }
 
 /// How an agent that is in no cluster joins one. A cluster member ignores these settings.
@@ -382,6 +387,7 @@ const KEYS: &[(&str, &[&str])] = &[
             "guests",
             "encryption",
             "api",
+            "peer",
         ],
     ),
     ("drive", DriveConfig::KEYS),
@@ -418,6 +424,7 @@ const KEYS: &[(&str, &[&str])] = &[
     ("encryption", EncryptionConfig::KEYS),
     ("api", ApiConfig::KEYS),
     ("repository", RepositoryConfig::KEYS),
+    ("peer", PeerConfig::KEYS),
 ];
 
 impl Config {
@@ -594,6 +601,7 @@ impl Config {
         );
         self.encryption.check(&self.data_dir)?;
         self.api.check()?;
+        peer::check(&self.peers)?;
         fabric::check(self)
     }
 }

@@ -1,5 +1,7 @@
 //! The gRPC service for the contents of the volumes that this agent serves, and for its cluster keys.
 
+mod replication;
+
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,6 +9,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 use weft_block::{BlockError, Device, Durability};
+use weft_common::config::PeerConfig;
 use weft_common::data_thread::DataThread;
 use weft_encryption::VolumeKey;
 use weft_metadata::access::Origin;
@@ -15,10 +18,11 @@ use weft_proto::filter::FilterSpec;
 use weft_proto::grpc::admin::data_server::Data;
 use weft_proto::grpc::admin::{
     BlockVersion, BlocksRequest, CheckFilterReply, CheckFilterRequest, CountSnapshotsReply,
-    CountSnapshotsRequest, HashBlocksReply, HashProgramReply, HashProgramRequest, ListBlocksReply,
-    ListBlocksRequest, ListChangesReply, ListChangesRequest, ListKeysReply, ListKeysRequest, ListedBlock,
-    NewVolumeKeyReply, NewVolumeKeyRequest, Range, ReadBlocksReply, ReadReply, ReadRequest, ShowFiltersReply,
-    ShowFiltersRequest, WriteReply, WriteRequest,
+    CountSnapshotsRequest, Extents, HashBlocksReply, HashProgramReply, HashProgramRequest, ListBlocksReply,
+    ListBlocksRequest, ListChangesReply, ListChangesRequest, ListKeysReply, ListKeysRequest, ListPointReply,
+    ListPointRequest, ListedBlock, NewVolumeKeyReply, NewVolumeKeyRequest, Range, ReadBlocksReply,
+    ReadPointRequest, ReadReply, ReadRequest, ShowFiltersReply, ShowFiltersRequest, ShowPeerReply,
+    ShowPeerRequest, WriteReplicaRequest, WriteReply, WriteRequest,
 };
 use weft_proto::id::{SnapshotId, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange, format_bytes};
@@ -46,13 +50,24 @@ const COUNT_TIME: Duration = Duration::from_secs(2);
 pub(super) struct DataService {
     data: DataThread<DataThreadState>,
     keys: Arc<ClusterKeys>,
+    peers: Arc<[PeerConfig]>,
     calls: Arc<Semaphore>,
+    point_calls: Arc<Semaphore>,
 }
 
 impl DataService {
-    pub(super) fn new(data: DataThread<DataThreadState>, keys: Arc<ClusterKeys>) -> Self {
-        let calls = Arc::new(Semaphore::new(CALLS_MAX));
-        Self { data, keys, calls }
+    pub(super) fn new(
+        data: DataThread<DataThreadState>,
+        keys: Arc<ClusterKeys>,
+        peers: &[PeerConfig],
+    ) -> Self {
+        Self {
+            data,
+            keys,
+            peers: peers.into(),
+            calls: Arc::new(Semaphore::new(CALLS_MAX)),
+            point_calls: Arc::new(Semaphore::new(replication::POINT_CALLS_MAX)),
+        }
     }
 
     fn admit(&self) -> Result<tokio::sync::OwnedSemaphorePermit, Status> {
@@ -124,7 +139,12 @@ impl DataService {
                 let _permit = permit;
                 let (engine, map) = shard.engine(id).ok_or_else(not_here)?;
                 let volume = map.volumes.get(&id).ok_or_else(not_here)?;
-                if let Some(Role::VolumeOperator(pools)) = origin.access.role() {
+                if let Some(granted) = origin.access.replicated() {
+                    origin.require(
+                        |_| granted.contains(&id),
+                        "read a volume that its credential does not name",
+                    )?;
+                } else if let Some(Role::VolumeOperator(pools)) = origin.access.role() {
                     origin.require(|_| pools.contains(&volume.pool), "use a volume outside its pools")?;
                 }
                 work(&shard, engine, volume)?.await
@@ -319,6 +339,13 @@ impl Data for DataService {
         let read = move |shard: &Shard, engine: Engine, volume: &Volume| {
             check_readable(&engine, volume)?;
             let device: Device = match snapshot(request.snapshot) {
+                None if !volume.services.kind().allows(Operation::Read) => {
+                    let message = format!(
+                        "volume {} may be half copied; read one of its snapshots",
+                        volume.name
+                    );
+                    return Err(Status::failed_precondition(message));
+                }
                 None => Rc::new(engine),
                 Some(id) => {
                     let found = volume.services.snapshots.get(&id);
@@ -345,7 +372,7 @@ impl Data for DataService {
         let range = blocks(request.offset, request.data.len() as u64)?;
         let write = move |shard: &Shard, engine: Engine, volume: &Volume| {
             check_readable(&engine, volume)?;
-            if !volume.services.kind().allows(Operation::Change) {
+            if !volume.services.kind().allows(Operation::Write) {
                 return Err(Status::failed_precondition(format!(
                     "only Weft writes to {}",
                     volume.name
@@ -386,6 +413,28 @@ impl Data for DataService {
             })
         };
         self.on_shard(origin, request.volume_id, write).await
+    }
+
+    async fn list_point(
+        &self,
+        request: Request<ListPointRequest>,
+    ) -> Result<Response<ListPointReply>, Status> {
+        self.list_differences(request).await
+    }
+
+    async fn read_point(&self, request: Request<ReadPointRequest>) -> Result<Response<Extents>, Status> {
+        self.read_extents(request).await
+    }
+
+    async fn write_replica(
+        &self,
+        request: Request<WriteReplicaRequest>,
+    ) -> Result<Response<WriteReply>, Status> {
+        self.write_extents(request).await
+    }
+
+    async fn show_peer(&self, request: Request<ShowPeerRequest>) -> Result<Response<ShowPeerReply>, Status> {
+        self.describe_peer(request).await
     }
 
     async fn list_blocks(

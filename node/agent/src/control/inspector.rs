@@ -33,6 +33,8 @@ pub(crate) struct Inspector {
     guests_file: PathBuf,
     /// The names of the configured backup repositories.
     repositories: BTreeSet<String>,
+    /// The names of the configured peers.
+    peers: BTreeSet<String>,
     control: Arc<Mutex<ControlState>>,
 }
 
@@ -99,6 +101,7 @@ impl Inspector {
         data: DataThread<DataThreadState>,
         guests_file: PathBuf,
         repositories: BTreeSet<String>,
+        peers: BTreeSet<String>,
     ) -> Self {
         let control = ControlState {
             noted_shutdown: LastKnown::read(&guests_file.with_file_name(shutdown::FILE)),
@@ -108,6 +111,7 @@ impl Inspector {
             data,
             guests_file,
             repositories,
+            peers,
             control: Arc::new(Mutex::new(control)),
         }
     }

@@ -108,5 +108,5 @@ async fn add_remote(ConnectInfo(peer): ConnectInfo<HttpPeer>, mut request: Reque
 }
 
 fn opener(repository: RepositoryConfig) -> OpenBackups {
-    Box::new(move || super::backups::configured(&repository))
+    Box::new(move || super::runners::configured(&repository))
 }

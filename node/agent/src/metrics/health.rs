@@ -80,6 +80,13 @@ weft_proto::metrics! {
     BACKUP_FAILING = "weft_backup_failing", Gauge, "", ["volume", "repository"],
         "1 if a volume's last scheduled backup or verification has failed, or its repository cannot be opened, \
          otherwise 0. The leader exports it for the same volumes.";
+    REPLICATION_LAG = "weft_replication_lag_seconds", Gauge, "seconds", ["replication"],
+        "The age of a replication's recovery point, at the site of the replicas. The leader exports up to 1,000, the oldest \
+         first. A replication has no series before its first copy has finished.";
+    REPLICATION_LEFT = "weft_replication_left_bytes", Gauge, "bytes", ["replication"],
+        "The data that a replication's running cycle has left to copy. The leader exports it at the site of the replicas.";
+    REPLICATION_RATE = "weft_replication_bytes_per_second", Gauge, "bytes", ["replication"],
+        "The rate of a replication's running cycle, or 0 between cycles. The leader exports it at the site of the replicas.";
     HOST_COMMANDS = "weft_volume_host_commands_total", Counter, "commands", ["volume", "op"],
         "Reads and writes that a volume completed since this agent took it over. An owner exports it for its \
          250 oldest volumes.";
@@ -152,6 +159,7 @@ impl Snapshot {
             self.add_volumes(&mut series, health);
             self.add_drives_and_pools(&mut series, health);
             self.add_backups(&mut series);
+            self.add_replications(&mut series);
             for (id, offset) in &health.clock_offsets {
                 if let Some(node) = self.map.nodes.get(id) {
                     series.add(CLOCK_OFFSET, &[&node.name], offset);
@@ -224,6 +232,29 @@ impl Snapshot {
                 BACKUP_FAILING,
                 &labels,
                 u8::from(is_closed || status.error.is_some() || status.damage.is_some()),
+            );
+        }
+    }
+
+    fn add_replications(&self, series: &mut Series) {
+        let now = weft_security::unix_now();
+        let mut groups = self.map.replication_groups();
+        groups.retain(|group| !group.is_primary());
+        groups.sort_by_key(|group| Reverse(group.lag_seconds(now)));
+        for group in groups.iter().take(ASSESSED_VOLUMES_MAX) {
+            let labels = [group.name()];
+            let is_running = group.is_copying() && !group.plan().is_paused && group.record.error.is_none();
+            let rate = group.replicas().map(|replica| replica.bytes_per_second).max();
+            if let Some(lag) = group.lag_seconds(now) {
+                series.add(REPLICATION_LAG, &labels, lag);
+            }
+            if let Some(left) = group.left_bytes() {
+                series.add(REPLICATION_LEFT, &labels, left);
+            }
+            series.add(
+                REPLICATION_RATE,
+                &labels,
+                rate.filter(|_| is_running).unwrap_or(0),
             );
         }
     }

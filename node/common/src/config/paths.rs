@@ -76,7 +76,13 @@ impl Bases {
             .repositories
             .iter_mut()
             .map(|repository| &mut repository.key_file);
-        for path in files.into_iter().chain(repository_keys).flatten() {
+        let credentials = config.peers.iter_mut().map(|peer| &mut peer.credential_file);
+        for path in files
+            .into_iter()
+            .chain(repository_keys)
+            .chain(credentials)
+            .flatten()
+        {
             *path = self.expand(path)?;
         }
         for (key, directories) in [

@@ -121,6 +121,7 @@ impl Inspector {
             version: weft_common::version().to_owned(),
             max_level: Level::MAX,
             repositories: self.repositories.clone(),
+            peers: self.peers.clone(),
             filters: crate::filters::installed(),
             clock: Some(weft_security::clock::system_time()),
             rdma_error: control.rdma_error.clone(),

@@ -65,6 +65,12 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
             check(&key("location"), Some(&directory), check_repository);
         }
     }
+    for peer in &config.peers {
+        let key = format!("peer.credential_file of {}", peer.name);
+        check(&key, peer.credential_file.as_deref(), |path| {
+            Ok(weft_security::Credential::load(path).map(drop)?)
+        });
+    }
     warnings
 }
 
