@@ -12,6 +12,7 @@ import { drivePage, nodePage } from "./hardware.js";
 import { VERDICTS, verdict } from "./health.js";
 import { overviewPage } from "./overview.js";
 import { poolPage, poolsPage } from "./pools.js";
+import { replicationsPage } from "./replications.js";
 import { mayAdminister, maySeeAllPools } from "./roles.js";
 import { selectorSchedules, snapshotSchedules } from "./snapshot-schedules.js";
 import { trashPage } from "./trash.js";
@@ -41,6 +42,7 @@ const SECTIONS = new Map([
   ["pools", { title: "Pools", all: poolsPage, one: poolPage }],
   ["schedules", { title: "Schedules", all: schedulesPage }],
   ["backups", { title: "Backups", all: backupsPage, one: backupsPage, isFor: mayAdminister }],
+  ["replications", { title: "Replication", all: replicationsPage }],
   ["trash", { title: "Trash", all: trashPage }],
   ["events", { title: "Events", all: eventsPage, isFor: maySeeAllPools }],
   ["nodes", { one: nodePage }],

@@ -17,7 +17,7 @@ import { mayChangeVolumes } from "./roles.js";
 const STATES = new Map([
   ["lost", "error"], ["unavailable", "error"], ["waiting for drives", "error"], ["waiting for base", "error"], ["locked", "error"],
   ["waiting for filter", "error"], ["critical", "error"], ["degraded", "warning"], ["unowned", "note"], ["recovering", "note"],
-  ["unfinished", "note"], ["closed", "note"], ["deleting", "note"], ["healthy", "ok"],
+  ["unfinished", "note"], ["replica", "note"], ["closed", "note"], ["deleting", "note"], ["healthy", "ok"],
 ]);
 
 /** @param {Volume} volume */

@@ -9,6 +9,7 @@ mod hosts;
 mod images;
 mod nodes;
 mod pools;
+mod replications;
 mod secrets;
 mod security;
 mod snapshots;
@@ -43,6 +44,7 @@ pub(crate) fn operations() -> Vec<Operation> {
         security::operations,
         backups::operations,
         backup_schedules::operations,
+        replications::operations,
         tasks::operations,
     ];
     nouns

@@ -24,6 +24,7 @@ use super::node::NodeCommand;
 use super::pool::PoolCommand;
 use super::rebuild::RebuildCommand;
 use super::recover::RecoverArgs;
+use super::replication::ReplicationCommand;
 use super::scrub::ScrubCommand;
 use super::security::SecurityCommand;
 use super::settings::ClusterCommand;
@@ -187,6 +188,9 @@ pub(crate) enum Command {
     /// Back volumes up to a directory or to S3, and restore them.
     #[command(subcommand)]
     Backup(BackupCommand),
+    /// Keep copies of volumes at a second site, and fail over to that site and back.
+    #[command(subcommand)]
+    Replication(ReplicationCommand),
     /// Bring deleted volumes back, or purge them.
     #[command(subcommand)]
     Trash(TrashCommand),

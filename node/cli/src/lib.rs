@@ -36,6 +36,7 @@ mod rebuild;
 mod recover;
 #[cfg(test)]
 mod reference;
+mod replication;
 mod salvage;
 mod scrub;
 mod secret;
@@ -215,6 +216,7 @@ impl Session {
             Command::Volume(command) => self.volume(command).await,
             Command::Snapshot(command) => self.snapshot(command).await,
             Command::Backup(command) => self.backup(command).await,
+            Command::Replication(command) => self.replication(command).await,
             Command::Trash(command) => self.trash(command).await,
             Command::Key(command) => self.key(command).await,
             Command::Host(command) => self.host(command).await,
