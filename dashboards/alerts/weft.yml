@@ -702,6 +702,30 @@ groups:
         annotations:
           summary: "volume {{ $labels.subject }} has damaged backups"
           runbook: "docs/operating/alerts.md#weftbackupdamaged"
+      - alert: WeftReplicationFailing
+        expr: "max by (subject) (weft_health_check{code=\"replication_failing\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "replication {{ $labels.subject }} fails"
+          runbook: "docs/operating/alerts.md#weftreplicationfailing"
+      - alert: WeftReplicationBehind
+        expr: "max by (subject) (weft_health_check{code=\"replication_behind\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "replication {{ $labels.subject }} has missed a recovery point"
+          runbook: "docs/operating/alerts.md#weftreplicationbehind"
+      - alert: WeftReplicationPointOld
+        expr: "max by (subject) (weft_health_check{code=\"replication_point_old\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the other site has stopped copying replication {{ $labels.subject }}"
+          runbook: "docs/operating/alerts.md#weftreplicationpointold"
       - alert: WeftAgentStarved
         expr: "max by (subject) (weft_health_check{code=\"agent_starved\", severity=\"warning\"})"
         for: 1m

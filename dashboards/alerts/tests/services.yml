@@ -99,6 +99,39 @@ tests:
 
   - interval: 1m
     input_series:
+      - { series: 'weft_health_check{instance="a", code="replication_failing", severity="warning", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - alertname: WeftReplicationFailing
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: warning }
+            exp_annotations: { summary: "replication s fails", runbook: "docs/operating/alerts.md#weftreplicationfailing" }
+      - { alertname: WeftReplicationFailing, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="replication_behind", severity="warning", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - alertname: WeftReplicationBehind
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: warning }
+            exp_annotations: { summary: "replication s has missed a recovery point", runbook: "docs/operating/alerts.md#weftreplicationbehind" }
+      - { alertname: WeftReplicationBehind, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="replication_point_old", severity="warning", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - alertname: WeftReplicationPointOld
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: warning }
+            exp_annotations: { summary: "the other site has stopped copying replication s", runbook: "docs/operating/alerts.md#weftreplicationpointold" }
+      - { alertname: WeftReplicationPointOld, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
       - { series: 'weft_health_check{instance="a", code="backup_damaged", severity="warning", subject="s"}', values: '1x8 stale' }
     alert_rule_test:
       - alertname: WeftBackupDamaged
