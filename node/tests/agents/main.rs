@@ -53,6 +53,7 @@ mod recovery;
 mod redfish;
 mod releases;
 mod replaced;
+mod replication;
 mod resize;
 mod salvage;
 mod security;

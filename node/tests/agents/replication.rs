@@ -1,0 +1,369 @@
+//! Replication between two clusters of one server each. `chaos --scenario replication` injects the faults.
+
+use std::fs;
+use std::path::Path;
+
+use weft_client::{ByteRange, Client, CredentialStore};
+use weft_node::local_cluster::Agents;
+use weft_proto::nqn::Nqn;
+use weft_proto::units::LbaRange;
+
+use crate::common::{
+    CHUNK_BLOCKS, HOSTNQN, agents, attach, chunk_start, cluster_map, connect, expect_refusal, folder,
+    on_host, run, write_chunk,
+};
+use crate::recovery::{has_check, recover};
+
+const NAMES: [&str; 2] = ["north", "south"];
+
+/// Forms both clusters. Each has the other as its peer, and a cluster key of its own.
+fn sites(directory: &Path, is_secure: bool) -> [Agents; 2] {
+    let mut sites = NAMES.map(|name| {
+        fs::create_dir(directory.join(name)).unwrap();
+        agents(&directory.join(name), 0, 512)
+    });
+    for site in 0..2 {
+        let peer = NAMES[1 - site];
+        let addresses = sites[1 - site].first_control_addresses(1);
+        let keys = directory.join(format!("{}.keys", NAMES[site]));
+        fs::write(&keys, format!("c{site}").repeat(32)).unwrap();
+        let agents = &mut sites[site];
+        agents.add_peer(
+            peer,
+            addresses,
+            is_secure.then(|| directory.join(format!("{peer}.pem"))),
+        );
+        agents.set_key_file(&keys);
+        agents.set_secure(is_secure);
+        agents.set_drives(3);
+        agents.add().unwrap();
+        agents.form(1).unwrap();
+    }
+    sites
+}
+
+/// Attaches the test's host to `volume` for as long as `work` takes.
+fn with_host(agents: &Agents, volume: &str, work: impl AsyncFnOnce(weft_block::Device)) {
+    let subnqn: Nqn = attach(agents, volume);
+    on_host(async { work(connect(agents, &subnqn).await).await });
+    run(agents, &format!("volume detach {volume} --host {HOSTNQN}"));
+}
+
+fn write(agents: &Agents, volume: &str, chunks: &[u64], round: u64) {
+    with_host(agents, volume, async |device| {
+        for chunk in chunks {
+            write_chunk(&device, *chunk, round).await.unwrap();
+        }
+    });
+}
+
+/// Returns the digest of a volume or a snapshot.
+fn digest(agents: &Agents, name: &str) -> blake3::Hash {
+    on_host(async {
+        let client = Client::new(agents.control_addresses())
+            .unwrap()
+            .with_identity(agents.identity());
+        let contents = client.contents(name).await.unwrap();
+        let mut hasher = blake3::Hasher::new();
+        for offset in (0..contents.size_bytes()).step_by(1 << 20) {
+            hasher.update(
+                &contents
+                    .read(ByteRange {
+                        offset,
+                        length: 1 << 20,
+                    })
+                    .await
+                    .unwrap(),
+            );
+        }
+        hasher.finalize()
+    })
+}
+
+/// Runs a cycle of the replication `volume`, and expects its point to equal the source.
+#[track_caller]
+fn expect_copy(source: &Agents, replica: &Agents, volume: &str) {
+    let status = run(
+        replica,
+        &format!("replication sync {volume} --wait --timeout 100s"),
+    );
+    let point = status["recovery_point"]["name"].as_str().unwrap();
+    assert_eq!(
+        digest(replica, &format!("{volume}@{point}")),
+        digest(source, volume)
+    );
+}
+
+#[test]
+fn the_manual_leads_through_a_drill_a_disaster_and_the_way_back() {
+    let directory = folder();
+    let mut sites = sites(directory.path(), true);
+    run(&sites[0], "volume create db --size 4MiB --encrypt");
+    run(&sites[0], "volume create db-log --size 4MiB --label tier=gold");
+    run(&sites[0], "volume set db-log --max-iops 5000");
+    write(&sites[0], "db", &[0, 7], 1);
+    write(&sites[0], "db-log", &[3], 1);
+    run(
+        &sites[0],
+        "volume attach db --host nqn.2014-08.org.example:north-1",
+    );
+    let both = |agents: &Agents, suffix: &str| {
+        ["db", "db-log"].map(|volume| digest(agents, &format!("{volume}{suffix}")))
+    };
+    let mut expected = both(&sites[0], "");
+    let mut diverged = expected;
+
+    let page = include_str!("../../../docs/operating/replication.md");
+    let commands = Vec::from_iter(
+        page.lines()
+            .filter_map(|line| line.trim_start().split_once("$ weft ")),
+    );
+    assert_eq!(commands.len(), 25);
+    for (prompt, line) in commands {
+        match (prompt, line) {
+            ("south", "replication promote db --force --yes") => {
+                run(&sites[1], "replication pause db");
+                write(&sites[0], "db", &[7], 2);
+                diverged = both(&sites[0], "");
+                sites[0].kill(0).unwrap();
+                expect_refusal(&sites[1], "replication promote db", 4, "--force` goes to point-");
+                expect_refusal(&sites[1], "replication promote db --force", 4, "needs --yes");
+            }
+            ("north", "volume detach db --host nqn.2014-08.org.example:north-1") => {
+                sites[0].start(0).unwrap();
+                sites[0]
+                    .wait_until("north sees two primaries", |north| {
+                        has_check(north, "replication_failing")
+                    })
+                    .unwrap();
+                expect_refusal(&sites[0], "replication demote db", 4, "is attached");
+            }
+            ("south", "replication demote db") => {
+                write(&sites[1], "db-log", &[4], 4);
+                expected = both(&sites[1], "");
+                expect_refusal(
+                    &sites[0],
+                    "replication promote db",
+                    4,
+                    "the other site is not demoted",
+                );
+            }
+            ("south", "replication delete db --force") => {
+                expect_refusal(
+                    &sites[1],
+                    "replication promote db",
+                    4,
+                    "the other site may be the primary",
+                );
+                expect_refusal(&sites[1], "replication delete db", 4, "--force");
+            }
+            _ => {}
+        }
+        let agents = &sites[NAMES.iter().position(|name| *name == prompt).unwrap()];
+        let output = agents
+            .command(&Vec::from_iter(line.split(' ')))
+            .current_dir(&directory)
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{prompt}$ weft {line}: {output:?}");
+        match (prompt, line) {
+            ("south", "replication drill db") => {
+                assert_eq!(both(agents, "-drill"), expected);
+                expect_refusal(
+                    agents,
+                    &format!("volume attach db --host {HOSTNQN}"),
+                    4,
+                    "is a replica",
+                );
+                let map = cluster_map(agents).unwrap();
+                assert!(map.volume_named("db").unwrap().services.key.is_some());
+                let log = &map.volume_named("db-log").unwrap().services;
+                assert_eq!((log.labels["tier"].as_str(), log.qos.max_iops), ("gold", 5000));
+            }
+            ("south", "replication promote db --force --yes") => {
+                assert_eq!(both(agents, ""), expected);
+                write(agents, "db", &[1], 3);
+            }
+            ("north", "replication sync db --wait") => {
+                let status = run(agents, "replication status db");
+                let (_, kept) = status["diverged"][0].as_str().unwrap().split_once('@').unwrap();
+                assert_eq!(both(agents, &format!("@{kept}")), diverged);
+            }
+            ("north", "replication promote db") | ("south", "replication delete db --force") => {
+                assert_eq!(both(agents, ""), expected);
+            }
+            _ => {}
+        }
+    }
+}
+
+#[test]
+#[ignore = ".ci/full slow"]
+fn a_replica_follows_a_clone_through_trim_resize_revert_and_recoveries_of_both_sites() {
+    let directory = folder();
+    let mut sites = sites(directory.path(), false);
+    let [north, south] = &sites;
+    run(north, "volume create secret --size 4MiB --encrypt");
+    expect_refusal(
+        south,
+        "replication create secret --peer north --every 1d",
+        4,
+        "only between secure clusters",
+    );
+    expect_refusal(
+        south,
+        "replication create v --peer west --every 1d",
+        3,
+        "[[peer]]",
+    );
+    run(north, "volume create base --size 8MiB --compression lz4");
+    write(north, "base", &Vec::from_iter(0..40), 1);
+    run(north, "snapshot create base@s");
+    run(north, "volume clone base@s v");
+    expect_refusal(
+        south,
+        "replication create v --peer north --every 10s",
+        4,
+        "1m to 7d",
+    );
+    expect_refusal(
+        south,
+        "replication create v base --peer north --every 1d --max-bandwidth 2048GiB/s",
+        4,
+        "bandwidth",
+    );
+    assert_eq!(run(south, "volume list").as_array().unwrap().len(), 0);
+    run(south, "replication create v --peer north --every 1d");
+    expect_copy(north, south, "v");
+
+    run(north, "snapshot create v@early");
+    run(north, "volume resize v --size 16MiB");
+    write(north, "v", &[2, 100], 2);
+    with_host(north, "v", async |device| {
+        let range = LbaRange {
+            start: chunk_start(10),
+            count: 20 * CHUNK_BLOCKS,
+        };
+        device.deallocate(vec![range]).await.unwrap();
+    });
+    expect_copy(north, south, "v");
+    run(north, "snapshot revert v@early");
+    run(north, "volume flatten v --wait");
+    expect_copy(north, south, "v");
+
+    for site in [1, 0] {
+        write(&sites[0], "v", &[5], 3 + site as u64);
+        let agents = &mut sites[site];
+        agents.kill(0).unwrap();
+        fs::remove_dir_all(&agents.list[0].config.data_dir).unwrap();
+        agents.start(0).unwrap();
+        agents
+            .wait_until("the site is recovered", |agents| {
+                recover(agents, &["--yes"]).0 == 0
+            })
+            .unwrap();
+        let point = |agents| run(agents, "replication status v")["recovery_point"].clone();
+        sites[site]
+            .wait_until("the point is confirmed", |_| !point(&sites[site]).is_null())
+            .unwrap();
+        expect_copy(&sites[0], &sites[1], "v");
+    }
+
+    let [north, south] = &sites;
+    let point = run(north, "replication status v")["recovery_point"]["name"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    expect_refusal(north, &format!("snapshot delete v@{point}"), 4, "copy everything");
+    run(north, &format!("snapshot delete v@{point} --force"));
+    with_host(north, "v", async |device| {
+        device
+            .deallocate(vec![LbaRange {
+                start: chunk_start(0),
+                count: CHUNK_BLOCKS,
+            }])
+            .await
+            .unwrap();
+    });
+    expect_copy(north, south, "v");
+
+    let last = digest(north, "v");
+    run(north, "volume delete v --force");
+    expect_refusal(south, "replication sync v --wait", 4, "has deleted its volume");
+    assert!(has_check(south, "replication_failing"));
+    run(south, "replication delete v --force");
+    assert_eq!(digest(south, "v"), last);
+}
+
+#[test]
+fn a_second_sites_credential_reads_the_points_of_its_volumes_and_nothing_else() {
+    let directory = folder();
+    let [north, south] = &sites(directory.path(), true);
+    for volume in ["shared", "private"] {
+        run(north, &format!("volume create {volume} --size 4MiB"));
+    }
+    let file = directory.path().join("north.pem");
+    run(
+        north,
+        &format!(
+            "credential create south --role replication --volume shared --out {}",
+            file.display()
+        ),
+    );
+    expect_refusal(
+        south,
+        "replication create private --peer north --every 1d",
+        3,
+        "volumes: shared",
+    );
+    run(
+        south,
+        "replication create shared --peer north --every 1d --wait --timeout 100s",
+    );
+    for line in [
+        "volume delete shared --force",
+        "snapshot create shared@s",
+        "replication demote shared",
+        "replication delete shared",
+        "events",
+        &format!("volume attach shared --host {HOSTNQN}"),
+    ] {
+        expect_refusal(
+            north,
+            &format!("--credential {} {line}", file.display()),
+            4,
+            "access denied",
+        );
+    }
+    let map = cluster_map(north).unwrap();
+    let shared = map.volume_named("shared").unwrap();
+    let (point, ..) = shared.services.points().next().unwrap();
+    on_host(async {
+        let identity = CredentialStore::open(Some(&file)).unwrap().identity();
+        let client = Client::new(north.control_addresses())
+            .unwrap()
+            .with_identity(identity);
+        let contents = client.cycle_contents(shared);
+        assert!(
+            contents
+                .read(ByteRange {
+                    offset: 0,
+                    length: 4096
+                })
+                .await
+                .unwrap_err()
+                .is_denial()
+        );
+        assert!(contents.write(0, vec![1; 4096]).await.unwrap_err().is_denial());
+        contents.list_point(None, point, 0).await.unwrap();
+        // The connection outlasts the change of the credential.
+        run(north, "credential set south --volume private");
+        let started = std::time::Instant::now();
+        while contents.list_point(None, point, 0).await.is_ok() {
+            assert!(
+                started.elapsed() < crate::common::IO_TIMEOUT,
+                "the credential still reads the volume"
+            );
+        }
+    });
+}
