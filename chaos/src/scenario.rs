@@ -16,6 +16,7 @@ mod observer;
 mod operator;
 mod promises;
 mod recover;
+mod replication;
 mod report;
 mod restart;
 mod shape;
@@ -57,6 +58,9 @@ pub enum Scenario {
     Tiers,
     /// Other processes take the machine's CPUs, nearly all its memory, and its disk, for ten minutes. No agent may restart.
     Neighbours,
+    /// Two clusters replicate a group of volumes, and lose the link, the runner, an owner or their power after each step of a
+    /// cycle and of a failover.
+    Replication,
 }
 
 impl Scenario {
@@ -69,6 +73,7 @@ impl Scenario {
             Self::Recover | Self::Promises | Self::Operator => 2,
             Self::Tiers => 5,
             Self::Neighbours => 1,
+            Self::Replication => replication::ROUNDS,
             Self::RollingRestart => cluster::NODES,
         }
     }
@@ -116,6 +121,9 @@ pub struct Settings {
 /// The cluster did not form, or a signal arrived. Every other failure is in the report.
 pub fn run(settings: &Settings, directory: &Path) -> anyhow::Result<Report> {
     let interrupts = Interrupts::listen()?;
+    if settings.scenario == Scenario::Replication {
+        return replication::run(settings, directory, &interrupts);
+    }
     let shape = (settings.scenario == Scenario::Promises)
         .then(|| shape::Shape::draw(settings, directory))
         .transpose()?;
@@ -133,6 +141,7 @@ pub fn run(settings: &Settings, directory: &Path) -> anyhow::Result<Report> {
             Scenario::Tiers => tiers::run(&mut cluster, rounds),
             Scenario::Operator => operator::run(&mut cluster, directory, rounds, settings.duration),
             Scenario::Neighbours => neighbours::run(&mut cluster, directory, settings.duration),
+            Scenario::Replication => unreachable!("it forms its own clusters"),
             Scenario::Promises => {
                 return promises::run(&mut cluster, shape.as_ref().expect("it was drawn above"), rounds);
             }

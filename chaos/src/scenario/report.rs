@@ -157,15 +157,20 @@ impl Report {
     #[must_use]
     pub fn to_text(&self) -> String {
         let mut text = format!(
-            "{}, seed {}: {} of data, written sequentially at {:.0} MiB/s\n\n{:32}{:>8}",
+            "{}, seed {}: {} of data",
             self.scenario,
             self.seed,
-            format_bytes(self.data_bytes),
-            self.write_mib_per_second,
-            "",
-            "count"
+            format_bytes(self.data_bytes)
         );
-        text.extend(COLUMNS.map(|(name, _)| format!("{name:>10}")));
+        if self.write_mib_per_second > 0.0 {
+            let _ = write!(
+                text,
+                ", written sequentially at {:.0} MiB/s",
+                self.write_mib_per_second
+            );
+            let _ = write!(text, "\n\n{:32}{:>8}", "", "count");
+            text.extend(COLUMNS.map(|(name, _)| format!("{name:>10}")));
+        }
         for row in self.rows() {
             let count = row.values.values().len();
             let _ = write!(text, "\n{:32}{count:8}", row.label);
