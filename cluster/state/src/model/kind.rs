@@ -161,7 +161,7 @@ impl Volume {
                     .map_or(name, |record| &record.group);
                 let way_out = match operation {
                     Operation::Write | Operation::Trash => {
-                        format!("run `weft replication delete {group}` first")
+                        format!("run `weft replication delete {group} --volume {name} --force` first")
                     }
                     _ => format!(
                         "use one of its snapshots, or run `weft replication drill {group}` or `weft replication promote {group}`"

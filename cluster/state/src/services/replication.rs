@@ -62,7 +62,7 @@ pub struct Replication {
     pub lineage: [u8; 16],
     /// The cluster at the other site.
     pub partner: ClusterId,
-    /// Rises with each promotion, and is copied with each point. Of two demoted sites, the site with the lower term follows.
+    /// Rises with each promotion, and is copied with each point. A command that names an earlier term has no effect.
     pub term: u64,
     /// How the group is copied while it is a replica.
     pub plan: Plan,
@@ -117,8 +117,10 @@ pub struct Replica {
     pub final_point: Option<PointId>,
     /// Counts the cycles that operators have requested.
     pub requested: u64,
-    /// The last request that a cycle or a failure has answered.
+    /// The last request that the recovery point has answered.
     pub answered: u64,
+    /// The last request before an attempt that has failed.
+    pub failed: u64,
     /// The next cycle copies all data, and not only the differences.
     pub needs_full_copy: bool,
     /// The group's rate in the running cycle, or else in the last cycle.

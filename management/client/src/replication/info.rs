@@ -91,7 +91,7 @@ pub struct ReplicationInfo {
     pub left_bytes: Option<u64>,
     /// Why the last attempt has failed, or why no attempt is made.
     pub problem: Option<String>,
-    /// The snapshots, as `VOLUME@SNAPSHOT`, that keep what this site wrote after the other site was promoted by force.
+    /// The snapshots, as `VOLUME@SNAPSHOT`, with what this site held at its demotion, if the other site never got that point.
     pub diverged: Vec<String>,
     /// The number of the last cycle that an operator has requested.
     pub last_request: u64,
@@ -103,7 +103,7 @@ impl ReplicationState {
     fn of(group: &Group<'_>, has_problem: bool) -> Self {
         if group.plan().is_paused {
             Self::Paused
-        } else if has_problem {
+        } else if has_problem || !group.is_primary() && !group.is_replica() {
             Self::Failing
         } else if group.is_primary() {
             Self::Primary
@@ -159,11 +159,7 @@ impl ReplicationInfo {
             problem: problem.or_else(|| (plan.peer.is_none() && !group.is_primary()).then(lacks_peer)),
             diverged: diverged.collect(),
             last_request: group.requested(),
-            answered_request: group
-                .replicas()
-                .map(|replica| replica.answered)
-                .min()
-                .unwrap_or(0),
+            answered_request: group.answered(),
         }
     }
 }

@@ -307,7 +307,12 @@ impl Replication {
             Outcome::Idle | Outcome::Final(_) => None,
         };
         let Some(replica) = &mut self.replica else { return };
-        replica.answered = replica.answered.max(request.min(replica.requested));
+        let last = if self.error.is_some() {
+            &mut replica.failed
+        } else {
+            &mut replica.answered
+        };
+        *last = request.min(replica.requested).max(*last);
         replica.final_point = match outcome {
             Outcome::Final(point) => Some(*point),
             Outcome::Idle | Outcome::Failed(_) => None,

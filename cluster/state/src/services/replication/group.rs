@@ -202,10 +202,18 @@ impl<'a> Group<'a> {
             .unwrap_or(0)
     }
 
-    /// Whether a cycle or a failure has answered `request`.
+    /// Returns the last request that a cycle has answered, or a failure that still lasts.
+    #[must_use]
+    pub fn answered(&self) -> u64 {
+        let is_failing = self.record.error.is_some();
+        let answered = |replica: &Replica| replica.answered.max(if is_failing { replica.failed } else { 0 });
+        self.replicas().map(answered).min().unwrap_or(0)
+    }
+
+    /// Whether [`Self::answered`] has reached `request`, or the group has no replicas.
     #[must_use]
     pub fn has_answered(&self, request: u64) -> bool {
-        self.replicas().all(|replica| replica.answered >= request)
+        self.is_primary() || self.answered() >= request
     }
 
     /// Returns the data that the running cycle has left to copy, if the runner has counted it.

@@ -121,6 +121,30 @@ impl ClusterMap {
     }
 }
 
+impl Site {
+    /// A volume that is in no replication pairs only with a replica that has no point yet. Otherwise a stale volume whose
+    /// replication was ended could become the source of current data.
+    fn counterpart_of(&self, own: &Volume, own_cluster: ClusterId) -> Option<&Volume> {
+        let is_new = own.services.replica().is_some() && own.services.points().next().is_none();
+        let partner = |source: &Volume| source.services.replication.as_ref().map(|record| record.partner);
+        let related = self
+            .volumes
+            .iter()
+            .filter(|source| source.lineage() == own.lineage());
+        related
+            .filter(|source| is_new || partner(source).is_some())
+            .min_by_key(|source| partner(source) != Some(own_cluster))
+    }
+}
+
+/// Whether a demoted volume has begun to follow the other site, which makes its own final point obsolete.
+fn has_begun_to_follow(services: &Services) -> bool {
+    let own = services
+        .replica()
+        .and_then(|replica| services.ready_point(replica.yielded?));
+    services.cycle().is_some() || own.is_some_and(|(_, snapshot)| snapshot.is_diverged)
+}
+
 /// A member of a group, and its counterpart at the other site.
 #[derive(Clone, Copy, Debug)]
 pub struct Pair<'a> {
@@ -164,15 +188,13 @@ impl<'a> Group<'a> {
                 site.cluster, self.record.partner
             ));
         }
+        let own_cluster = map.cluster.as_ref().ok_or("this agent is in no cluster")?.id;
         let pair = |own: &&'a Volume| {
-            let source = site
-                .volumes
-                .iter()
-                .find(|source| source.lineage() == own.lineage());
-            let source = source.ok_or_else(|| {
+            let source = site.counterpart_of(own, own_cluster).ok_or_else(|| {
+                let force = if own.services.replica().is_some() { " --force" } else { "" };
                 format!(
-                    "the peer has deleted its volume for {0}, or its credential does not name that volume; correct that, or \
-                     run `weft replication delete {name} --volume {0}`",
+                    "the peer has deleted its volume for {0} or ended its replication, or the credential does not name that \
+                     volume; correct that, or run `weft replication delete {name} --volume {0}{force}`",
                     own.name
                 )
             })?;
@@ -188,7 +210,7 @@ impl<'a> Group<'a> {
         Ok(Pairing {
             pairs: self.members.iter().map(pair).collect::<Result<_, String>>()?,
             group: self.clone(),
-            own_cluster: map.cluster.as_ref().ok_or("this agent is in no cluster")?.id,
+            own_cluster,
         })
     }
 }
@@ -259,7 +281,7 @@ impl Pairing<'_> {
     fn final_point(&self) -> Option<PointId> {
         let point = self.sources().next()?.final_point()?;
         self.sources()
-            .all(|source| source.final_point() == Some(point))
+            .all(|source| source.final_point() == Some(point) && !has_begun_to_follow(source))
             .then_some(point)
     }
 
@@ -320,11 +342,20 @@ impl Pairing<'_> {
                 tie()
             };
         };
-        let source_term = self.pairs.iter().map(Pair::source_term).min().unwrap_or(0);
-        if is_demoted && source_term == self.group.term() {
-            tie()
-        } else if is_demoted && source_term < self.group.term() {
-            Step::Report(Outcome::Idle)
+        // Of two demoted sites, a site follows only if the other site has continued from its final point, or if the site had
+        // begun to follow. Otherwise only an operator knows which site has the wanted data.
+        let members = || self.group.members.iter().map(|member| &member.services);
+        let own_point = self
+            .group
+            .yielded()
+            .filter(|_| !members().any(has_begun_to_follow));
+        if own_point.is_some_and(|own| !self.source_has(own)) {
+            let is_ahead = members().all(|member| member.ready_point(point).is_some());
+            if is_ahead {
+                Step::Report(Outcome::Idle)
+            } else {
+                tie()
+            }
         } else if self.recovery_point() == Some(point) {
             Step::Report(Outcome::Final(point))
         } else {
@@ -391,6 +422,12 @@ impl Pairing<'_> {
         writer: u64,
     ) -> Option<ReplicationCommand> {
         let recovery_point = self.recovery_point();
+        // A target that was taken before a request does not answer that request.
+        let cycles = self.group.replicas().filter_map(|replica| replica.cycle);
+        let request = cycles
+            .filter(|cycle| cycle.target == target)
+            .map(|cycle| cycle.request)
+            .fold(request, u64::min);
         let cycle_of = |pair: &Pair<'_>| {
             let (_, snapshot) = pair.source.services.ready_point(target)?;
             let cycle = Cycle {

@@ -135,22 +135,93 @@ fn a_forced_promotion_drops_a_half_copied_point_and_the_failback_keeps_the_diver
     assert_eq!(sites.sites[A].diverged(), diverged);
 }
 
-#[test]
-fn of_two_demoted_sites_the_later_primary_is_followed() {
+/// `B` is promoted by force while `A` serves, both write, and `B` is demoted again.
+fn split_and_demoted() -> Sites {
     let mut sites = replicated();
     sites.force(B);
     sites.settle();
     sites.write(A, 0, 1);
     sites.write(B, 0, 2);
-    let wanted = sites.sites[B].contents();
-    sites.demote(A);
     sites.demote(B);
     sites.settle();
-    assert_eq!(sites.next_step(B), Step::Report(Outcome::Idle));
-    sites.cycle(A);
-    sites.promote(A).unwrap();
+    sites
+}
+
+#[test]
+fn neither_of_two_demoted_sites_with_different_data_follows_by_itself() {
+    let mut sites = split_and_demoted();
+    sites.demote(A);
     sites.settle();
-    assert_eq!(sites.sites[A].contents(), wanted);
+    for site in [A, B] {
+        assert!(failure(sites.next_step(site)).contains("neither site has a primary"));
+        assert!(sites.promote(site).is_err());
+    }
+}
+
+#[test]
+fn a_site_that_has_begun_to_follow_is_never_followed() {
+    let mut sites = split_and_demoted();
+    let wanted = sites.sites[A].contents();
+    sites.begin(B).unwrap();
+    sites.sites[A].delete_newest_point(0);
+    sites.demote(A);
+    sites.settle();
+    assert_eq!(sites.next_step(A), Step::Report(Outcome::Idle));
+    sites.cycle(B);
+    sites.promote(B).unwrap();
+    sites.settle();
+    assert_eq!(sites.sites[B].contents(), wanted);
+}
+
+#[test]
+fn a_volume_whose_replication_was_ended_is_not_paired_again() {
+    let mut sites = replicated();
+    let site = &mut sites.sites[A];
+    site.cluster.accept(
+        C::Remove {
+            group: "g".into(),
+            volumes: site.ids.into(),
+        }
+        .into(),
+    );
+    let peer = site.map().as_site().unwrap();
+    let site = &sites.sites[B];
+    assert!(
+        site.group()
+            .pair_with(site.map(), &peer)
+            .unwrap_err()
+            .contains("ended its replication")
+    );
+}
+
+#[test]
+fn a_request_is_answered_neither_by_an_earlier_target_nor_by_a_failure_that_is_over() {
+    let mut sites = replicated();
+    sites.begin(B).unwrap();
+    let target = sites.sites[B].volume(0).services.cycle().unwrap().target;
+    let sync = C::Sync {
+        group: "g".into(),
+        request: 1,
+        is_full: true,
+    };
+    sites.sites[B].cluster.accept(sync.into());
+    let begin = sites
+        .with_pairing(B, |pairing| pairing.begin(target, 0, 1, 999))
+        .unwrap();
+    let site = &mut sites.sites[B];
+    site.cluster.accept(begin.into());
+    let outcome = Outcome::Failed("no link".into());
+    site.cluster.accept(
+        C::Report {
+            group: "g".into(),
+            request: 1,
+            outcome,
+        }
+        .into(),
+    );
+    assert!(site.group().has_answered(1));
+    assert_eq!(sites.cycle(B), 2 * sites::BLOCKS);
+    assert!(!sites.sites[B].group().has_answered(1));
 }
 
 #[test]
