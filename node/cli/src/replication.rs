@@ -304,7 +304,7 @@ fn status_text(all: &[ReplicationInfo]) -> String {
         );
         if !info.diverged.is_empty() {
             text += &format!(
-                "{}: the writes that the other site has never got are in {}; delete those snapshots when they are not needed\n",
+                "{}: any writes that the other site has never got are only in {}; check those snapshots before you delete them\n",
                 info.name,
                 info.diverged.join(", ")
             );

@@ -123,7 +123,12 @@ impl Client {
         if !group_named(&map, name)?.is_primary() {
             let mut wanted = None;
             if forced_to.is_none() {
-                wanted = Some(self.copy_final_point(&map, name).await?);
+                self.copy_final_point(&map, name).await?;
+                // The other site may have called the failover off during the copy, so it is asked again.
+                wanted = Some(
+                    self.copy_final_point(&self.settled_map(name).await?, name)
+                        .await?,
+                );
                 map = self.settled_map(name).await?;
             }
             let group = group_named(&map, name)?;
