@@ -225,8 +225,8 @@ impl Client {
         Ok(ReplicationInfo::new(&map, &group_named(&map, name)?, now))
     }
 
-    /// Changes the settings of a replication. A running cycle goes on with the new settings, and a paused cycle resumes where
-    /// it has stopped.
+    /// Changes the settings of a replication. A running cycle goes on with the new settings, and a paused cycle keeps
+    /// the progress that was recorded.
     ///
     /// # Errors
     /// `Refused` for a value out of range, or for a peer that does not reply or is another cluster.

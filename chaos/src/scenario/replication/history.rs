@@ -26,7 +26,7 @@ const TRIM_BLOCKS: u64 = 16;
 const IO_TIMEOUT: Duration = Duration::from_secs(600);
 const THINK: Duration = Duration::from_millis(2);
 
-/// A command of the host. Its number, which is never 0 and never repeats, decides its volume, its blocks and its data.
+/// A command of the host. The number, which is never 0 and never repeats, decides the volume, the blocks and the data.
 #[derive(Clone, Copy)]
 struct Write(u64);
 

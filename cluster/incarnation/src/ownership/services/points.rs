@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::select;
 use weft_proto::id::SnapshotId;
 use weft_state::ClusterMap;
+use weft_state::model::Operation;
 
 use super::Served;
 
@@ -15,11 +16,11 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(3600);
 impl Served {
     /// Returns the snapshots of a primary's points, the oldest first, and the interval of their cycles.
     fn points(&self, map: &ClusterMap) -> Option<(Vec<SnapshotId>, Duration)> {
-        let services = &self.found(map)?.services;
-        let record = services
-            .replication
-            .as_ref()
-            .filter(|record| record.replica.is_none())?;
+        let services = &self
+            .found(map)
+            .filter(|found| found.allows(Operation::Use))?
+            .services;
+        let record = services.replication.as_ref()?;
         let points = services.points().map(|(_, snapshot, _)| snapshot).collect();
         Some((points, Duration::from_secs(record.plan.every_seconds)))
     }

@@ -1,4 +1,4 @@
-//! What operators do with a group: create it, change its settings, demote it, promote it and end it.
+//! The operators' commands for a group: creation, settings, demotion, promotion and deletion.
 
 use std::collections::BTreeSet;
 

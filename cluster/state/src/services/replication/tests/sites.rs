@@ -418,7 +418,8 @@ impl Sites {
         };
         let source = &self.sites[1 - run.site];
         let base = cycle.base.map(|base| source.point(member, base));
-        let (Some(target), None | Some(Some(_))) = (source.point(member, cycle.target), base) else {
+        let lacks_base = base == Some(None);
+        let Some(target) = source.point(member, cycle.target).filter(|_| !lacks_base) else {
             return false;
         };
         let block = cycle.done_offset as usize;
