@@ -23,6 +23,7 @@ pub mod media;
 pub mod metric;
 pub mod nqn;
 pub mod nvme;
+#[cfg(feature = "grpc")]
 #[doc(hidden)]
 pub mod replication;
 pub mod scan_set;

@@ -2,7 +2,6 @@
 //!
 //! The groups and their progress are in the cluster map, so another node goes on where this node has stopped.
 
-mod batches;
 mod copy;
 mod cycle;
 mod window;

@@ -28,6 +28,7 @@ pub mod psk;
 pub mod raft_log;
 pub mod raft_snapshot;
 pub mod rdma;
+pub mod replication;
 pub mod reservation;
 pub mod services;
 pub mod stripe;

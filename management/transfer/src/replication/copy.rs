@@ -9,10 +9,10 @@ use tokio::time::Instant;
 use weft_client::{CHUNK_BYTES, Contents, Error, ErrorKind, Result};
 use weft_proto::grpc::admin::{Extents, Range};
 use weft_proto::id::VolumeId;
+use weft_proto::replication::{Batch, Page, bytes_of};
 use weft_state::services::replication::{Cycle, Group, ReplicationCommand};
 
 use super::Link;
-use super::batches::{Batch, Page, bytes_of};
 use super::window::BATCHES_MAX;
 
 /// The interval at which the progress is committed. An interrupted cycle repeats about this much work.
@@ -63,7 +63,8 @@ impl Member {
             .list_point(self.cycle.base, self.cycle.target, offset)
             .await?;
         let is_last = reply.next_offset.is_none();
-        let mut page = Page::new(reply, offset, size_bytes)?;
+        let malformed = || Error::new(ErrorKind::Other, "the peer has sent a malformed list of changes");
+        let mut page = Page::new(reply, offset, size_bytes).ok_or_else(malformed)?;
         if is_last && self.cycle.base.is_none() && self.target_bytes < size_bytes {
             page.add_zeroes(Range {
                 offset: self.target_bytes,

@@ -13,12 +13,12 @@ use weft_proto::grpc::admin::{
     WriteReplicaRequest, WriteReply,
 };
 use weft_proto::id::SnapshotId;
-use weft_proto::replication::ZERO_RANGES_MAX;
+use weft_proto::replication::{WrittenBlocks, data_ranges};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 use weft_security::Access;
 use weft_state::map::Volume;
 use weft_state::services::replication::PointId;
-use weft_volume::engine::{Engine, TRANSFER_BYTES_MAX};
+use weft_volume::engine::Engine;
 
 use super::{BLOCK, DataService, blocks, check_readable, of_block_error, running_filters};
 use crate::data::Shard;
@@ -49,38 +49,6 @@ fn check_private(access: &Access, volume: &Volume) -> Result<(), Status> {
         )));
     }
     Ok(())
-}
-
-/// Converts ranges that hold data. They may have 1 MiB together.
-fn data_ranges(ranges: &[Range]) -> Result<Vec<LbaRange>, Status> {
-    let converted = ranges.iter().map(|range| blocks(range.offset, range.length));
-    let converted = converted.collect::<Result<Vec<_>, _>>()?;
-    let bytes = converted.iter().map(|range| range.count * BLOCK).sum::<u64>();
-    if bytes > TRANSFER_BYTES_MAX.into() || converted.iter().any(|range| range.count == 0) {
-        return Err(Status::invalid_argument(format!(
-            "{bytes} bytes in {} ranges: use at most 1 MiB, and no empty range",
-            ranges.len()
-        )));
-    }
-    Ok(converted)
-}
-
-fn zero_ranges(ranges: &[Range]) -> Result<Vec<LbaRange>, Status> {
-    if ranges.len() > ZERO_RANGES_MAX
-        || ranges
-            .iter()
-            .any(|range| !(range.offset | range.length).is_multiple_of(BLOCK))
-    {
-        return Err(Status::invalid_argument(format!(
-            "{} ranges of zeroes: use at most {ZERO_RANGES_MAX}, in multiples of 4096",
-            ranges.len()
-        )));
-    }
-    let converted = ranges.iter().map(|range| LbaRange {
-        start: Lba(range.offset / BLOCK),
-        count: range.length / BLOCK,
-    });
-    Ok(converted.collect())
 }
 
 /// Converts the part of `ranges` that lies below `end`, which counts bytes.
@@ -158,7 +126,7 @@ impl DataService {
     ) -> Result<Response<Extents>, Status> {
         let origin = Origin::of(&request);
         let request = request.into_inner();
-        let ranges = data_ranges(&request.ranges)?;
+        let ranges = data_ranges(&request.ranges).map_err(Status::invalid_argument)?;
         let access = origin.access.clone();
         let turn = self.point_turn().await;
         let read = move |shard: &Shard, engine: Engine, volume: &Volume| {
@@ -200,13 +168,8 @@ impl DataService {
             extents,
         } = request.into_inner();
         let extents = extents.unwrap_or_default();
-        let ranges = data_ranges(&extents.ranges)?;
-        let zeroes = zero_ranges(&extents.zeroes)?;
-        if ranges.iter().map(|range| range.count * BLOCK).sum::<u64>() != extents.data.len() as u64 {
-            return Err(Status::invalid_argument(
-                "the ranges do not match the length of the data",
-            ));
-        }
+        let WrittenBlocks { data: ranges, zeroes } =
+            WrittenBlocks::of(&extents).map_err(Status::invalid_argument)?;
         let access = origin.access.clone();
         let write = move |shard: &Shard, engine: Engine, volume: &Volume| {
             check_private(&access, volume)?;

@@ -2,30 +2,31 @@
 
 use std::collections::VecDeque;
 
-use weft_client::{CHUNK_BYTES, Error, ErrorKind, Result};
-use weft_proto::grpc::admin::{ListPointReply, Range};
-use weft_proto::replication::ZERO_RANGES_MAX;
+use super::{BATCH_BYTES, ZERO_RANGES_MAX};
+use crate::grpc::admin::{ListPointReply, Range};
 
 /// The work of one call to each site.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Batch {
+pub struct Batch {
     /// The ranges to read at the source.
-    pub(super) data: Vec<Range>,
+    pub data: Vec<Range>,
     /// The ranges to zero at the replica.
-    pub(super) zeroes: Vec<Range>,
+    pub zeroes: Vec<Range>,
     /// The replica equals the target below this offset, once this batch and all earlier batches are written.
-    pub(super) done_offset: u64,
+    pub done_offset: u64,
 }
 
-pub(super) fn bytes_of(ranges: &[Range]) -> u64 {
+/// Returns the sum of the lengths, or `u64::MAX` if the sum is larger.
+#[must_use]
+pub fn bytes_of(ranges: &[Range]) -> u64 {
     ranges
         .iter()
         .fold(0, |sum, range| sum.saturating_add(range.length))
 }
 
 /// What is left of one page.
-#[derive(Default)]
-pub(super) struct Page {
+#[derive(Debug, Default)]
+pub struct Page {
     data: VecDeque<Range>,
     zeroes: Vec<Range>,
     start: u64,
@@ -34,25 +35,24 @@ pub(super) struct Page {
 }
 
 impl Page {
-    /// Takes the source's page for the offset `start` of a replica of `size_bytes`.
-    pub(super) fn new(reply: ListPointReply, start: u64, size_bytes: u64) -> Result<Self> {
+    /// Takes the source's page for the offset `start` of a replica of `size_bytes`. Returns `None` if the page does not
+    /// advance, or if its ranges are out of order or out of bounds.
+    #[must_use]
+    pub fn new(reply: ListPointReply, start: u64, size_bytes: u64) -> Option<Self> {
         let end = reply.next_offset.unwrap_or(size_bytes);
         let is_ascending = |ranges: &[Range]| {
             let step = |from: u64, range: &Range| {
                 range
                     .offset
                     .checked_add(range.length)
-                    .filter(|to| from <= range.offset && *to <= end)
+                    .filter(|to| from <= range.offset && range.offset < *to && *to <= end)
             };
             ranges.iter().try_fold(start, step).is_some()
         };
         if end <= start || end > size_bytes || !is_ascending(&reply.data) || !is_ascending(&reply.zeroes) {
-            return Err(Error::new(
-                ErrorKind::Other,
-                "the peer has sent a malformed list of changes",
-            ));
+            return None;
         }
-        Ok(Self {
+        Some(Self {
             data: reply.data.into(),
             zeroes: reply.zeroes,
             start,
@@ -61,12 +61,13 @@ impl Page {
     }
 
     /// Adds a range of zeroes beyond the end of the source.
-    pub(super) fn add_zeroes(&mut self, range: Range) {
+    pub fn add_zeroes(&mut self, range: Range) {
         self.zeroes.push(range);
     }
 
     /// Returns where the next page starts. Call this before the first batch.
-    pub(super) fn end(&self) -> Option<u64> {
+    #[must_use]
+    pub fn end(&self) -> Option<u64> {
         self.end
     }
 }
@@ -84,7 +85,7 @@ impl Iterator for Page {
             done_offset: self.start,
             ..Batch::default()
         };
-        let mut room = if batch.zeroes.is_empty() { CHUNK_BYTES } else { 0 };
+        let mut room = if batch.zeroes.is_empty() { BATCH_BYTES } else { 0 };
         while let Some(range) = self.data.front_mut().filter(|_| room > 0) {
             let length = range.length.min(room);
             batch.data.push(Range {
@@ -118,7 +119,7 @@ mod tests {
         }
     }
 
-    fn page(data: &[Range], zeroes: &[Range], next_offset: Option<u64>) -> Result<Page> {
+    fn page(data: &[Range], zeroes: &[Range], next_offset: Option<u64>) -> Option<Page> {
         let reply = ListPointReply {
             data: data.to_vec(),
             zeroes: zeroes.to_vec(),
@@ -155,10 +156,10 @@ mod tests {
             offset: 8192,
             length: u64::MAX,
         };
-        assert!(page(&[], &[], Some(4096)).is_err());
-        assert!(page(&[], &[], Some(9 << 20)).is_err());
-        assert!(page(&[huge], &[], None).is_err());
-        assert!(page(&[], &[kib(0, 8)], None).is_err());
-        assert!(page(&[kib(16, 8), kib(20, 4)], &[], None).is_err());
+        assert!(page(&[], &[], Some(4096)).is_none());
+        assert!(page(&[], &[], Some(9 << 20)).is_none());
+        assert!(page(&[huge], &[], None).is_none());
+        assert!(page(&[], &[kib(0, 8)], None).is_none());
+        assert!(page(&[kib(16, 8), kib(20, 4)], &[], None).is_none());
     }
 }
