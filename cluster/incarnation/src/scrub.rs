@@ -1,7 +1,8 @@
 //! Scrubs the volumes that this incarnation owns, and records the errors of drives (`docs/design/scrub.md`).
 //!
 //! The leader or an operator starts a pass, and the owner performs it. One band is scrubbed at a time on each node:
-//! first those in which a read has met damage, then an operator's passes, then periodic ones.
+//! first those in which a read has met damage, then an operator's passes, then periodic ones. Damage that cannot be repaired counts in
+//! the running pass, and starts a pass if none is running, so that health reports the damage at once.
 
 mod pass;
 
@@ -48,6 +49,8 @@ struct VolumeScrub {
     recorded_at: Timestamp,
     /// Bands in which reads have met damage.
     damaged: BTreeSet<BandId>,
+    /// Bands with damage that could not be repaired. Each new pass scrubs these bands first.
+    unrepaired: BTreeSet<BandId>,
 }
 
 /// Why a band is scrubbed, most urgent first.
@@ -102,6 +105,7 @@ impl Scrubber {
         self.follow(map);
         self.record_errors().await;
         self.record_progress().await;
+        self.start_passes_for_damage().await;
         let (now, mut pause) = (self.now(), POLL_INTERVAL);
         let mut next = None;
         for (id, volume) in &self.volumes {
@@ -122,12 +126,15 @@ impl Scrubber {
         let volume = self.volumes.get_mut(&id).expect("the volume was just chosen");
         if reason == Reason::Damage {
             if let Some(band) = volume.damaged.pop_first() {
-                scrub_band(&self.ownership, id, &volume.engine, band).await;
+                let scrubbed = scrub_band(&self.ownership, id, &volume.engine, band).await;
+                volume.note_unrepaired(band, &scrubbed);
             }
         } else if let Some(pass) = &mut volume.pass
             && let Some(band) = pass.next_band(now, |band| volume.engine.is_band_reachable(band))
         {
-            pass.band_ended(band, &scrub_band(&self.ownership, id, &volume.engine, band).await);
+            let scrubbed = scrub_band(&self.ownership, id, &volume.engine, band).await;
+            pass.band_ended(band, &scrubbed);
+            volume.note_unrepaired(band, &scrubbed);
         }
         Duration::ZERO
     }
@@ -146,6 +153,7 @@ impl Scrubber {
                 recorded: Default::default(),
                 recorded_at: now,
                 damaged: BTreeSet::new(),
+                unrepaired: BTreeSet::new(),
             });
             volume.damaged.append(&mut volume.engine.take_damaged_bands());
             // A map from before the epoch may have an old cursor.
@@ -159,8 +167,35 @@ impl Scrubber {
                         bands.map(|band| (band.id, band.chunk_size.bytes() * u64::from(band.geometry.n())));
                     Pass::resume(self.starts.take(now, pass.by, period, count), &pass, sizes)
                 });
+                if volume.pass.is_some() {
+                    volume.damaged.append(&mut volume.unrepaired);
+                }
             }
             self.volumes.insert(id, volume);
+        }
+    }
+
+    /// Starts a pass on each volume with damage that no pass has recorded.
+    async fn start_passes_for_damage(&self) {
+        for (id, _) in self
+            .volumes
+            .iter()
+            .filter(|(_, volume)| !volume.unrepaired.is_empty())
+        {
+            let scrub = self.ownership.map().volumes.get(id).map(|volume| volume.scrub);
+            let Some(scrub) = scrub.filter(|scrub| scrub.running.is_none() && !scrub.has_unrepaired()) else {
+                continue;
+            };
+            let command = Command::StartScrub {
+                volume: *id,
+                pass: scrub.passes + 1,
+                // The leader sets the time.
+                at: 0,
+                by: Origin::Automatic,
+            };
+            if let Err(refusal) = self.ownership.propose(command).await {
+                tracing::debug!(volume = %id, %refusal, "scrub not started");
+            }
         }
     }
 
@@ -195,7 +230,7 @@ impl Scrubber {
         }
     }
 
-    /// Records every pass that has finished, and now and then the unfinished one that has waited longest.
+    /// Records every pass that has finished or found its first lasting damage, and now and then the pass that has waited longest.
     async fn record_progress(&mut self) {
         let now = self.now();
         let mut behind: Vec<_> = self
@@ -207,7 +242,8 @@ impl Scrubber {
         for (id, volume) in behind {
             let Some(pass) = &volume.pass else { continue };
             let (progress, finished) = (pass.progress, pass.is_finished());
-            if !finished {
+            let is_first_damage = progress.unrepaired > 0 && volume.recorded.0.unrepaired == 0;
+            if !finished && !is_first_damage {
                 if now < self.next_record_at {
                     continue;
                 }
@@ -250,6 +286,16 @@ impl VolumeScrub {
             Origin::Automatic => Reason::Period,
         };
         Some((reason, pass.due_at(period_seconds)?))
+    }
+
+    fn note_unrepaired(&mut self, band: BandId, scrubbed: &Scrubbed) {
+        // Drives that return may make the damage of an incomplete band repairable.
+        if scrubbed.is_complete && scrubbed.unrepaired > 0 {
+            self.unrepaired.insert(band);
+            if let Some(pass) = &mut self.pass {
+                pass.count_unrepaired(band, scrubbed.unrepaired);
+            }
+        }
     }
 
     fn has_news(&self) -> bool {

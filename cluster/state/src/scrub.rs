@@ -25,7 +25,9 @@ pub struct ScrubState {
 
 impl ScrubState {
     /// Whether the last pass or the running one has found damage that it could not repair.
-    pub(crate) fn has_unrepaired(&self) -> bool {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_unrepaired(&self) -> bool {
         let mut passes = self.last.iter().chain(&self.running);
         passes.any(|pass| pass.progress.unrepaired > 0)
     }

@@ -14,7 +14,7 @@ use crate::common::{
 const CHUNKS: u64 = 64;
 
 /// Flips a byte in every block of host data in a drive file, and returns how many there were.
-fn damage_host_data(path: &Path) -> usize {
+pub(crate) fn damage_host_data(path: &Path) -> usize {
     let data: Vec<_> = (0..CHUNKS).map(|chunk| pattern(chunk, 1)).collect();
     let blocks: BTreeSet<&[u8]> = data.iter().flat_map(|chunk| chunk.chunks(4096)).collect();
     let file = fs::OpenOptions::new().write(true).open(path).unwrap();

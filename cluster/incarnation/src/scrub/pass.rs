@@ -69,6 +69,8 @@ pub(super) struct Pass {
     queue: VecDeque<BandId>,
     /// Bands that could not be verified, for example because a drive is offline.
     deferred: Vec<BandId>,
+    /// The damaged shards of each band that `progress` counts as not repaired.
+    unrepaired: BTreeMap<BandId, u64>,
     retry_at: Timestamp,
     retry_delay: Duration,
     resumed_at: Timestamp,
@@ -96,6 +98,7 @@ impl Pass {
             ahead,
             verified: BTreeSet::new(),
             deferred: Vec::new(),
+            unrepaired: BTreeMap::new(),
             retry_at: start,
             retry_delay: RETRY_MIN,
             resumed_at: start,
@@ -141,6 +144,15 @@ impl Pass {
         self.queue.pop_front()
     }
 
+    /// Counts damage that a scrub of `band` could not repair. A band that is scrubbed twice counts once.
+    pub(super) fn count_unrepaired(&mut self, band: BandId, shards: u64) {
+        let counted = self.unrepaired.get(&band).copied().unwrap_or(0);
+        if shards > counted {
+            self.progress.unrepaired += shards - counted;
+            self.unrepaired.insert(band, shards);
+        }
+    }
+
     /// Records what became of a band from [`Self::next_band`].
     pub(super) fn band_ended(&mut self, band: BandId, scrubbed: &Scrubbed) {
         self.read_bytes += scrubbed.read_bytes;
@@ -149,7 +161,7 @@ impl Pass {
             // Drives that return may make its damage repairable.
             return self.deferred.push(band);
         }
-        self.progress.unrepaired += scrubbed.unrepaired;
+        self.count_unrepaired(band, scrubbed.unrepaired);
         self.verified.insert(band);
         while let Some(first) = self.ahead.first_entry()
             && self.verified.remove(first.key())

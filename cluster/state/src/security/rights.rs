@@ -87,6 +87,15 @@ impl ClusterMap {
                 SalvageCommand::Answer { volume, epoch, .. }
                 | SalvageCommand::RecordLoss { volume, epoch, .. },
             ) => owns(volume, epoch),
+            // An owner starts a pass when a read has met damage that cannot be repaired.
+            Command::StartScrub {
+                volume,
+                by: crate::map::Origin::Automatic,
+                ..
+            } => self
+                .volumes
+                .get(volume)
+                .is_none_or(|found| owns(volume, &found.epoch)),
             Command::GrantReplacement { request, .. } => owns(&request.volume, &request.epoch),
             Command::PublishRoot { update } | Command::FinishTakeover { update, .. } => {
                 owns(&update.volume, &update.epoch)
