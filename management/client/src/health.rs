@@ -98,6 +98,19 @@ impl Client {
         }
     }
 
+    fn denied(&self, error: Error) -> Box<NoLeader> {
+        let action = error.hint().unwrap_or_default();
+        let denied = check(
+            ACCESS_DENIED,
+            Severity::Error,
+            error.message(),
+            action,
+            self.seeds.clone(),
+        );
+        let health = HealthReport::new(vec![denied]);
+        Box::new(NoLeader { error, health })
+    }
+
     async fn ask_leader_briefly<T, F>(&self, ask: impl Fn(Self, ClusterMap) -> F) -> Result<T, Box<NoLeader>>
     where
         F: Future<Output = Result<T>>,
@@ -107,27 +120,20 @@ impl Client {
             let search = client.metadata.clone().with_deadline(search.min(self.timeout));
             let map = search.map().await.ok()?;
             let timeout = SECOND_SEARCH_TIMEOUT.min(self.timeout);
-            ask(client.with_timeout(timeout), map).await.ok()
+            Some(ask(client.with_timeout(timeout), map).await)
         };
-        if let Some(reply) = attempt(self.clone(), FIRST_SEARCH_TIMEOUT).await {
-            return Ok(reply);
+        match attempt(self.clone(), FIRST_SEARCH_TIMEOUT).await {
+            Some(Ok(reply)) => return Ok(reply),
+            Some(Err(error)) if error.is_denial() => return Err(self.denied(error)),
+            _ => {}
         }
         // Addresses that hang may have used up the first search.
         let (access, mut survey) = tokio::join!(self.check_access(), self.survey());
         if let Err(error) = access {
-            let (message, action) = (error.message(), error.hint().unwrap_or_default());
-            let denied = check(
-                ACCESS_DENIED,
-                Severity::Error,
-                message,
-                action,
-                self.seeds.clone(),
-            );
-            let health = HealthReport::new(vec![denied]);
-            return Err(Box::new(NoLeader { error, health }));
+            return Err(self.denied(error));
         }
         if let Ok(client) = self.at(members(&survey))
-            && let Some(reply) = attempt(client, SECOND_SEARCH_TIMEOUT).await
+            && let Some(Ok(reply)) = attempt(client, SECOND_SEARCH_TIMEOUT).await
         {
             return Ok(reply);
         }

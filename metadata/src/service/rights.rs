@@ -85,7 +85,8 @@ fn name_of(proposed: &Proposed) -> String {
 pub(super) fn check_query(state: &ClusterState, access: &Access, query: Query) -> Result<(), Denial> {
     check_caller(state, access)?;
     let (may, what): (fn(&Peer) -> bool, _) = match query {
-        Query::Map | Query::Status | Query::Health => (|_| true, ""),
+        Query::Map | Query::Status => (|_| true, ""),
+        Query::Health => (|peer| peer.replicated().is_none(), "read health"),
         Query::Events { .. } | Query::Bands(..) => (
             |peer| !matches!(peer.role(), Some(Role::VolumeOperator(_))),
             "read events or bands",
