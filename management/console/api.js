@@ -51,7 +51,8 @@
  *   added_bytes: number | null, origin: string | null, scheduled: boolean}} Backup
  * @typedef {{name: string, volumes: string[], role: string, state: string, peer: string | null, every_seconds: number,
  *   max_bytes_per_second: number, paused: boolean, recovery_point: {name: string, taken_at: number} | null, lag_seconds: number | null,
- *   behind: boolean, bytes_per_second: number, left_bytes: number | null, problem: string | null}} Replication
+ *   behind: boolean, bytes_per_second: number, left_bytes: number | null, problem: string | null,
+ *   damage: string | null}} Replication
  * @typedef {{error: string, hint: string | null}} Failure
  * @typedef {{id: string, kind: string, subject: string, state: string, remaining_bytes: number | null,
  *   message: string | null, result: any, failure: Failure | null}} Task

@@ -13,7 +13,7 @@ import { mayAdminister } from "./roles.js";
 /** The tone of each state, the worst first. */
 const STATES = new Map([
   ["failing", "warning"], ["paused", "note"], ["demoted", "note"], ["promotable", "note"], ["first_copy", "note"],
-  ["copying", "ok"], ["idle", "ok"], ["primary", "ok"],
+  ["recovering", "note"], ["copying", "ok"], ["idle", "ok"], ["primary", "ok"],
 ]);
 
 function create() {
@@ -51,10 +51,11 @@ function askTo({ name }, verb, label, text, body) {
 }
 
 /** @param {Replication} replication */
-function force({ name, recovery_point }) {
+function force({ name, recovery_point, damage }) {
   const warning = paragraph(
     `The volumes go to ${recovery_point?.name} of ${time(recovery_point?.taken_at)}. `,
     "Later writes of the other site are missing here, and nothing stops its hosts.",
+    ...prose(damage ? ` Warning: ${damage}.` : ""),
   );
   confirmLoss(`Promote ${name} by force`, [warning], name, "Promote", () =>
     call("POST", path`/replications/${name}/promote`, { force: true, point: recovery_point?.name }));
@@ -87,9 +88,10 @@ function actions(replication) {
 }
 
 /** @param {Replication} replication */
-function stateCell({ state, behind, problem }) {
+function stateCell({ state, behind, problem, damage }) {
   const text = state.replace("_", " ") + (behind ? ", behind" : "");
-  return span(badge(behind ? "warning" : STATES.get(state) ?? "warning", text), ...prose(problem ? ` ${problem}` : ""));
+  const notes = [problem, damage].filter(Boolean).join(". ");
+  return span(badge(behind || damage ? "warning" : STATES.get(state) ?? "warning", text), ...prose(notes ? ` ${notes}` : ""));
 }
 
 /** @type {import("./main.js").Page} */

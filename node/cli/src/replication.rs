@@ -173,8 +173,12 @@ impl Session {
             ReplicationCommand::Drill { name, suffix } => {
                 output.one(&client.drill_replication(&name, &suffix).await?, |drill| {
                     let volumes = drill.volumes.join(", ");
+                    let warning = drill
+                        .damage
+                        .as_ref()
+                        .map_or(String::new(), |damage| format!("warning: {damage}\n"));
                     format!(
-                        "cloned {} as {volumes}; delete the clones after the drill\n",
+                        "cloned {} as {volumes}; delete the clones after the drill\n{warning}",
                         point_text(&drill.point)
                     )
                 });
@@ -252,7 +256,9 @@ impl Session {
             let blocked = info
                 .paused
                 .then(|| "the replication is paused".to_owned())
-                .or(info.problem);
+                .or(info
+                    .problem
+                    .map(|problem| format!("the last attempt has failed: {problem}")));
             if blocked.is_some() || info.left_bytes.is_some_and(|left| left > 0) {
                 wait.show(Progress::bytes(info.left_bytes.unwrap_or(0)).blocked(blocked));
             }
@@ -265,13 +271,21 @@ impl Session {
             // The client explains a missing point, and accepts a primary.
             return Ok(self.client.promote_replication(name, Some("")).await?);
         };
+        let is_dated_ahead = info.lag_seconds.is_none();
         let age = self.client.cluster_time().await?.saturating_sub(point.taken_at);
+        let age = if is_dated_ahead {
+            "by a clock that was ahead".to_owned()
+        } else {
+            format!("{} ago", format_duration(Duration::from_secs(age)))
+        };
         eprintln!(
-            "weft: {} will go to {}, {} ago. Later writes of the other site are missing here, and nothing stops its hosts.",
+            "weft: {} will go to {}, {age}. Later writes of the other site are missing here, and nothing stops its hosts.",
             format_names(&info.volumes),
-            point_text(point),
-            format_duration(Duration::from_secs(age))
+            point_text(point)
         );
+        if let Some(damage) = &info.damage {
+            eprintln!("weft: warning: {damage}");
+        }
         if !is_confirmed {
             let refused =
                 |reason: &str| Failure::Error(Exit::Refused, format!("{reason}; nothing was changed"));
@@ -300,6 +314,7 @@ fn status_text(all: &[ReplicationInfo]) -> String {
         text.extend(
             info.problem
                 .iter()
+                .chain(&info.damage)
                 .map(|problem| format!("{}: {problem}\n", info.name)),
         );
         if !info.diverged.is_empty() {

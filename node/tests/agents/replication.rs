@@ -12,6 +12,7 @@ use crate::common::{
     CHUNK_BLOCKS, HOSTNQN, agents, attach, chunk_start, cluster_map, connect, expect_refusal, folder,
     on_host, run, write_chunk,
 };
+use crate::drive_faults::damage_host_data;
 use crate::recovery::{has_check, recover};
 
 const NAMES: [&str; 2] = ["north", "south"];
@@ -296,6 +297,50 @@ fn a_replica_follows_a_clone_through_trim_resize_revert_and_recoveries_of_both_s
 }
 
 #[test]
+fn a_read_that_meets_lost_data_shows_in_health_and_stops_a_planned_promotion() {
+    let directory = folder();
+    let [north, south] = &sites(directory.path(), false);
+    run(north, "volume create v --size 8MiB");
+    write(north, "v", &Vec::from_iter(0..32), 1);
+    run(south, "replication create v --peer north --every 1d");
+    expect_copy(north, south, "v");
+    // Otherwise a pass could find the damage before the read does.
+    run(south, "scrub start v --wait");
+    let drives = south.list[0].config.drives.iter();
+    assert!(drives.map(|drive| damage_host_data(&drive.path)).sum::<usize>() > 0);
+    run(south, "replication drill v");
+    let image = directory.path().join("image");
+    let exported = south.weft(&["volume", "export", "v-drill", image.to_str().unwrap()]);
+    assert!(!exported.unwrap().status.success());
+    south
+        .wait_until("health shows the damage", |south| {
+            has_check(south, "data_damaged")
+        })
+        .unwrap();
+    run(south, "volume delete v-drill");
+
+    run(north, "replication demote v");
+    expect_refusal(south, "replication promote v", 4, "may have lost data");
+    assert!(run(south, "replication status v")["damage"].is_string());
+    run(north, "replication promote v --force --yes");
+    run(south, "replication sync v --full --wait --timeout 100s");
+    run(south, "scrub start v --wait");
+    assert!(!has_check(south, "data_damaged"));
+    run(north, "replication demote v");
+    let expected = digest(
+        north,
+        &format!(
+            "v@{}",
+            run(north, "replication status v")["recovery_point"]["name"]
+                .as_str()
+                .unwrap()
+        ),
+    );
+    run(south, "replication promote v");
+    assert_eq!(digest(south, "v"), expected);
+}
+
+#[test]
 fn a_second_sites_credential_reads_the_points_of_its_volumes_and_nothing_else() {
     let directory = folder();
     let [north, south] = &sites(directory.path(), true);
@@ -326,6 +371,7 @@ fn a_second_sites_credential_reads_the_points_of_its_volumes_and_nothing_else() 
         "replication demote shared",
         "replication delete shared",
         "events",
+        "status",
         &format!("volume attach shared --host {HOSTNQN}"),
     ] {
         expect_refusal(

@@ -84,6 +84,7 @@ fn check_unreadable(volume: &Volume, source: Source<'_>, found: &mut Findings) {
 fn check_damage(state: &ClusterState, volume: &Volume, found: &mut Findings) {
     const SNAPSHOT_ACTION: &str = "export each to find the blocks that cannot be read; in a clone, rewrite those from a \
                                    backup and run `weft volume flatten`; then delete the snapshots";
+    const POINT_ACTION: &str = "the next cycle replaces such a point; `weft replication sync` at the replicas' site starts that cycle";
     let name = &volume.name;
     let snapshots = volume.services.snapshots.values();
     for snapshot in snapshots.filter(|snapshot| snapshot.may_lack_blocks) {
@@ -93,7 +94,10 @@ fn check_damage(state: &ClusterState, volume: &Volume, found: &mut Findings) {
             Severity::Warning,
             &subject,
             "may have lost blocks",
-            SNAPSHOT_ACTION,
+            match snapshot.point {
+                Some(_) => POINT_ACTION,
+                None => SNAPSHOT_ACTION,
+            },
         );
     }
     let sources = state.all_sources(volume);

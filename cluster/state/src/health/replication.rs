@@ -21,9 +21,13 @@ pub(super) fn check(map: &ClusterMap, reports: &Reports, unix_now: u64, found: &
             let action = "remove the cause, which `weft replication status` shows in full; the cluster tries again by itself";
             warn(Code::ReplicationFailing, &problem, action);
         }
-        if let Some(lag) = group.lag_seconds(unix_now).filter(|_| group.is_behind(unix_now)) {
+        if group.is_behind(unix_now) {
+            let lag = group.lag_seconds(unix_now).map_or(
+                "an unknown time, because the clock was set back".to_owned(),
+                format_seconds,
+            );
             let paused = if group.plan().is_paused { ", paused" } else { "" };
-            let detail = format!("a failover would lose {}{paused}", format_seconds(lag));
+            let detail = format!("a failover would lose {lag}{paused}");
             let action = "see `weft replication status`; resume a paused replication, and give a slow replication more \
                           bandwidth or a longer interval";
             warn(Code::ReplicationBehind, &detail, action);

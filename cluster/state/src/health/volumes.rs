@@ -483,7 +483,9 @@ impl Assessed<'_> {
             Severity::Warning,
             name,
             &format_bytes(loss.lost_bytes),
-            &format!("`weft volume show {name}` lists them; rewrite them from a backup, or trim them"),
+            &self.volume.repair_of_replica().unwrap_or_else(|| {
+                format!("`weft volume show {name}` lists them; rewrite them from a backup, or trim them")
+            }),
         );
     }
 
@@ -501,6 +503,8 @@ impl Assessed<'_> {
             };
             let action = if self.volume.is_store() {
                 STORE_DAMAGE_ACTION.to_owned()
+            } else if let Some(repair) = self.volume.repair_of_replica() {
+                format!("bring back any missing drives, or {repair}")
             } else {
                 format!(
                     "bring back any missing drives, or restore the unreadable blocks from a backup; then run \

@@ -160,7 +160,8 @@ impl Volume {
                     .as_ref()
                     .map_or(name, |record| &record.group);
                 let way_out = match operation {
-                    Operation::Write | Operation::Trash => {
+                    Operation::Write => "change the volume at that site".to_owned(),
+                    Operation::Trash => {
                         format!("run `weft replication delete {group} --volume {name} --force` first")
                     }
                     _ => format!(

@@ -32,6 +32,12 @@ pub struct Base {
 }
 
 impl Volume {
+    /// Whether `snapshot` of this volume may have blocks that a salvage has given up. A snapshot that is taken while blocks are lost
+    /// gets its mark only with the next change of the loss.
+    pub(crate) fn snapshot_may_lack_blocks(&self, snapshot: &Snapshot) -> bool {
+        snapshot.may_lack_blocks || self.salvage.has_lost_blocks()
+    }
+
     pub(crate) fn has_unreadable_blocks(&self) -> bool {
         let mut snapshots = self.services.snapshots.values();
         self.salvage.has_lost_blocks()

@@ -9,7 +9,7 @@ use weft_state::services::replication::{BYTES_PER_SECOND, INTERVAL_SECONDS};
 
 use crate::Failure;
 use crate::failure::Result;
-use crate::operation::{Call, Json, Nothing, Operation};
+use crate::operation::{Call, Created, Json, Nothing, Operation};
 use crate::paging::Paging;
 use crate::values::{Bounded, Codec, ErasureCode, Name, within};
 
@@ -182,7 +182,7 @@ struct Promotion {
     point: Option<Name>,
 }
 
-async fn create(call: Call, new: NewReplication) -> Result<Json<ReplicationInfo>> {
+async fn create(call: Call, new: NewReplication) -> Result<Created<ReplicationInfo>> {
     let mut spec = ReplicationSpec::new(new.volumes, new.peer.0, Duration::from_secs(new.every_seconds.0));
     spec.name = new.name.map(|name| name.0);
     spec.max_bytes_per_second = new.max_bytes_per_second.map_or(0, |rate| rate.0);
@@ -190,7 +190,10 @@ async fn create(call: Call, new: NewReplication) -> Result<Json<ReplicationInfo>
     spec.options.geometry = new.ec.map(|ec| ec.0);
     spec.options.no_redundancy = new.no_redundancy;
     spec.options.compression = new.compression.map(|codec| codec.0);
-    Ok(Json(call.client().create_replication(&spec).await?))
+    Ok(Created {
+        existed: false,
+        object: call.client().create_replication(&spec).await?,
+    })
 }
 
 async fn change(call: Call, patch: ReplicationPatch) -> Result<Json<ReplicationInfo>> {
@@ -207,6 +210,16 @@ async fn change(call: Call, patch: ReplicationPatch) -> Result<Json<ReplicationI
 }
 
 async fn promote(call: Call, given: Promotion) -> Result<Json<ReplicationInfo>> {
+    if given.force && given.point.is_none() {
+        let info = call.client().replication(&call["replication"]).await?;
+        if let Some(point) = info.recovery_point {
+            let damage = info.damage.map_or(String::new(), |damage| format!("; {damage}"));
+            return Err(Failure::conflict(format!(
+                "the volumes would go to {0}, whose `taken_at` is {1}; to confirm that, repeat the request with \"point\": \"{0}\"{damage}",
+                point.name, point.taken_at
+            )));
+        }
+    }
     if given.force != given.point.is_some() {
         return Err(Failure::conflict(
             "give both `force` and `point`, which is the name of the replication's `recovery_point`, or neither",

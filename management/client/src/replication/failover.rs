@@ -21,6 +21,8 @@ pub struct Drill {
     pub point: RecoveryPoint,
     /// The names of the clones, which are ordinary volumes.
     pub volumes: Vec<String>,
+    /// Which clone may have blocks that cannot be read, and how to repair its replica.
+    pub damage: Option<String>,
 }
 
 /// Volumes that have left their replication.
@@ -207,12 +209,8 @@ impl Client {
                 "run `weft replication sync {name} --wait`, and then repeat the command"
             )));
         }
-        if let Some(damaged) = group.members.iter().find(|member| map.may_lack_blocks(member.id)) {
-            return Err(
-                Error::refused(format!("replica {} has lost data", damaged.name)).with_hint(format!(
-                    "promote the other site again with --force, and run `weft replication sync {name} --full`"
-                )),
-            );
+        if let Some(damage) = group.damage() {
+            return Err(Error::refused(damage).with_hint("promote the other site again with --force first"));
         }
         Ok(point)
     }
@@ -232,7 +230,11 @@ impl Client {
             let (id, point) = recovery_point(&group)?;
             let mut volumes = Vec::new();
             let Err(error) = self.clone_members(&group, id, suffix, &mut volumes).await else {
-                return Ok(Drill { point, volumes });
+                return Ok(Drill {
+                    point,
+                    volumes,
+                    damage: group.damage(),
+                });
             };
             for clone in &volumes {
                 self.discard_volume(clone).await?;
@@ -293,10 +295,14 @@ impl Client {
             .ok()
             .map(|(_, point)| point)
             .filter(|_| has_replicas);
-        if let Some(point) = point.as_ref().filter(|_| !force) {
+        if !force
+            && ending
+                .iter()
+                .any(|member| member.services.replica().is_some() && !member.services.snapshots.is_empty())
+        {
             let message = format!(
                 "the replicas would become ordinary volumes with the contents of {}, and could not follow the other site again",
-                point.name
+                point.as_ref().map_or("their newest points", |point| &point.name)
             );
             return Err(Error::refused(message).with_hint("repeat the command with --force"));
         }

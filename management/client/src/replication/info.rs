@@ -30,6 +30,8 @@ pub enum ReplicationState {
     Promotable,
     /// The last attempt has failed.
     Failing,
+    /// The owners are checking the points that `weft recover` has found on the drives.
+    Recovering,
 }
 
 impl fmt::Display for ReplicationState {
@@ -43,6 +45,7 @@ impl fmt::Display for ReplicationState {
             Self::Demoted => "demoted",
             Self::Promotable => "promotable",
             Self::Failing => "failing",
+            Self::Recovering => "recovering",
         })
     }
 }
@@ -81,7 +84,8 @@ pub struct ReplicationInfo {
     pub paused: bool,
     /// For replicas, the point to which a promotion goes. For primaries, the newest point, which may not be copied yet.
     pub recovery_point: Option<RecoveryPoint>,
-    /// The age of the replicas' recovery point, which is the time whose writes a forced promotion would lose.
+    /// The age of the replicas' recovery point, which is the time whose writes a forced promotion would lose. `None` also
+    /// if the cluster's clock was set back since.
     pub lag_seconds: Option<u64>,
     /// Whether the replicas have missed the point of a whole interval.
     pub behind: bool,
@@ -91,6 +95,8 @@ pub struct ReplicationInfo {
     pub left_bytes: Option<u64>,
     /// Why the last attempt has failed, or why no attempt is made.
     pub problem: Option<String>,
+    /// Which replica may have blocks that cannot be read at the recovery point, and how to repair that replica.
+    pub damage: Option<String>,
     /// The snapshots, as `VOLUME@SNAPSHOT`, with what this site held at its demotion, if the other site never got that point.
     pub diverged: Vec<String>,
     /// The number of the last cycle that an operator has requested.
@@ -109,6 +115,8 @@ impl ReplicationState {
             Self::Primary
         } else if group.yielded().is_some() && !group.is_copying() {
             Self::Demoted
+        } else if group.is_recovering() {
+            Self::Recovering
         } else if group.recovery_point().is_none() {
             Self::FirstCopy
         } else if group.is_copying() {
@@ -157,6 +165,7 @@ impl ReplicationInfo {
                 .unwrap_or(0),
             left_bytes: group.left_bytes(),
             problem: problem.or_else(|| (plan.peer.is_none() && !group.is_primary()).then(lacks_peer)),
+            damage: group.damage(),
             diverged: diverged.collect(),
             last_request: group.requested(),
             answered_request: group.answered(),

@@ -148,6 +148,18 @@ impl<'a> Transfer<'a> {
         copied.and(recorded)
     }
 
+    /// Names the site and the volume at which a read has failed.
+    fn of_source(&self, member: &Member, error: &Error) -> Error {
+        let volume = self.group.members.iter().find(|volume| volume.id == member.id);
+        let name = volume.map_or("", |volume| &volume.name);
+        let message = format!(
+            "the source of {name} at peer {}: {}",
+            self.link.peer,
+            error.message()
+        );
+        Error::new(error.kind(), message)
+    }
+
     fn copied_bytes(&self) -> u64 {
         self.members.iter().map(|member| member.copied_bytes.get()).sum()
     }
@@ -182,7 +194,10 @@ impl<'a> Transfer<'a> {
             if offset >= member.replica.size_bytes() {
                 return Ok(None);
             }
-            let page = member.page(offset).await?;
+            let page = member
+                .page(offset)
+                .await
+                .map_err(|error| self.of_source(member, &error))?;
             let end = page.end().expect("a new page has its end");
             Ok::<_, Error>(Some((stream::iter(page.map(Ok::<_, Error>)), end)))
         };
@@ -222,7 +237,8 @@ impl<'a> Transfer<'a> {
         if bytes > 0 {
             self.pace(bytes).await;
             let slot = self.link.window.slot().await;
-            let extents = member.source.read_point(member.cycle.target, batch.data).await?;
+            let extents = member.source.read_point(member.cycle.target, batch.data).await;
+            let extents = extents.map_err(|error| self.of_source(member, &error))?;
             if bytes_of(&extents.ranges).saturating_add(bytes_of(&extents.zeroes)) != bytes {
                 return Err(Error::new(ErrorKind::Other, "the peer has sent a short read"));
             }

@@ -7,7 +7,7 @@ use weft_proto::id::{NodeId, VolumeId};
 use super::{Plan, PointId, Replica, Replication};
 use crate::map::Volume;
 use crate::model::Operation;
-use crate::services::{Snapshot, conflict};
+use crate::services::{Snapshot, SnapshotState, conflict};
 use crate::{ClusterMap, Refusal};
 
 /// The grace after two intervals before a recovery point counts as missed. It covers a failover of the runner.
@@ -79,6 +79,18 @@ impl ClusterMap {
     #[must_use]
     pub fn replication_runner(&self, record: &Replication) -> Option<NodeId> {
         self.peers.get(record.plan.peer.as_ref()?).copied()
+    }
+}
+
+impl Volume {
+    /// Returns the advice for a replica with blocks that cannot be read, or `None` for another volume.
+    pub(crate) fn repair_of_replica(&self) -> Option<String> {
+        self.services.replica()?;
+        let group = &self.services.replication.as_ref()?.group;
+        Some(format!(
+            "while the other site has the primary, run `weft replication sync {group} --full --wait`, and then `weft scrub start {} --wait`",
+            self.name
+        ))
     }
 }
 
@@ -193,6 +205,14 @@ impl<'a> Group<'a> {
         self.members.iter().copied().find(|member| !is_settled(member))
     }
 
+    /// Whether the group lacks a recovery point only until its owners have checked the recovered snapshots.
+    #[must_use]
+    pub fn is_recovering(&self) -> bool {
+        let mut points = self.members.iter().flat_map(|member| member.services.points());
+        self.recovery_point().is_none()
+            && points.any(|(.., snapshot)| snapshot.state == SnapshotState::Recovered)
+    }
+
     /// Returns the number of the last cycle that an operator has requested.
     #[must_use]
     pub fn requested(&self) -> u64 {
@@ -223,7 +243,8 @@ impl<'a> Group<'a> {
         cycles.map(|cycle| cycle.left_bytes).sum()
     }
 
-    /// Returns the age of a replica's recovery point. It is 0 while the group waits for a promotion at either site.
+    /// Returns the age of a replica's recovery point. It is 0 while the group waits for a promotion at either site, and
+    /// unknown for a point that is [dated in the future](Self::is_dated_ahead).
     #[must_use]
     pub fn lag_seconds(&self, unix_now: u64) -> Option<u64> {
         let (_, snapshot) = self.recovery_point().filter(|_| !self.is_primary())?;
@@ -231,14 +252,43 @@ impl<'a> Group<'a> {
         if is_following && (self.yielded().is_some() || self.has_final_point()) {
             return Some(0);
         }
-        Some(unix_now.saturating_sub(snapshot.created_at))
+        (snapshot.created_at <= unix_now + GRACE_SECONDS)
+            .then(|| unix_now.saturating_sub(snapshot.created_at))
     }
 
     /// Whether a replica has missed the point of a whole interval.
     #[must_use]
     pub fn is_behind(&self, unix_now: u64) -> bool {
         let allowed = 2 * self.plan().every_seconds + GRACE_SECONDS;
-        self.lag_seconds(unix_now).is_some_and(|lag| lag > allowed)
+        self.is_dated_ahead(unix_now) || self.lag_seconds(unix_now).is_some_and(|lag| lag > allowed)
+    }
+
+    /// Whether the replicas' recovery point was taken while the cluster's clock was ahead, so that the point may have any age.
+    #[must_use]
+    pub fn is_dated_ahead(&self, unix_now: u64) -> bool {
+        !self.is_primary() && self.recovery_point().is_some() && self.lag_seconds(unix_now).is_none()
+    }
+
+    /// Says which replica may lack blocks at the recovery point, and how to repair that.
+    #[must_use]
+    pub fn damage(&self) -> Option<String> {
+        let (point, _) = self.recovery_point()?;
+        let is_damaged = |member: &&&Volume| {
+            let snapshot = member.services.ready_point(point);
+            member.scrub.has_unrepaired()
+                || snapshot.is_some_and(|(_, snapshot)| member.snapshot_may_lack_blocks(snapshot))
+        };
+        let replicas = self
+            .members
+            .iter()
+            .filter(|member| member.services.replica().is_some());
+        replicas.filter(is_damaged).find_map(|member| {
+            Some(format!(
+                "replica {} may have lost data; {}",
+                member.name,
+                member.repair_of_replica()?
+            ))
+        })
     }
 
     pub(super) fn check_settled(&self) -> Result<(), Refusal> {

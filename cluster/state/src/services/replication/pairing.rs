@@ -226,7 +226,7 @@ impl Pair<'_> {
 
     fn is_shared(&self, point: PointId) -> bool {
         let own = self.own.services.ready_point(point);
-        own.is_some_and(|(_, snapshot)| !snapshot.may_lack_blocks)
+        own.is_some_and(|(_, snapshot)| !self.own.snapshot_may_lack_blocks(snapshot))
             && self.source.services.ready_point(point).is_some()
     }
 
@@ -285,6 +285,21 @@ impl Pairing<'_> {
             .then_some(point)
     }
 
+    /// Returns the target of an interrupted cycle, unless a new point is better. A target that cannot be read stays unreadable
+    /// after its volume is repaired, and a full copy has no progress to keep.
+    fn resumable_target(&self) -> Option<PointId> {
+        let mut cycles = self.group.replicas().filter_map(|replica| replica.cycle);
+        let cycle = cycles.find(|cycle| self.source_has(cycle.target))?;
+        let is_damaged = |pair: &Pair<'_>| {
+            let target = pair.source.services.ready_point(cycle.target);
+            pair.source.scrub.has_unrepaired()
+                || target.is_some_and(|(_, snapshot)| pair.source.snapshot_may_lack_blocks(snapshot))
+        };
+        let is_given_up = self.group.replicas().any(|replica| replica.needs_full_copy)
+            || self.group.record.error.is_some() && self.pairs.iter().any(is_damaged);
+        (cycle.writer == 0 || !is_given_up).then_some(cycle.target)
+    }
+
     /// Returns the runner's next step.
     #[must_use]
     pub fn next_step(&self) -> Step {
@@ -308,8 +323,7 @@ impl Pairing<'_> {
         if !group.is_replica() {
             return failed(group.is_half_promoted());
         }
-        let mut targets = group.replicas().filter_map(|replica| Some(replica.cycle?.target));
-        if let Some(target) = targets.find(|target| self.source_has(*target)) {
+        if let Some(target) = self.resumable_target() {
             return Step::Copy(target);
         }
         if primaries == self.pairs.len() {
@@ -373,11 +387,7 @@ impl Pairing<'_> {
             .iter()
             .filter(|pair| pair.source.services.replica().is_none())
         {
-            let target = pair.own.services.cycle().map(|cycle| cycle.target);
-            let needed = [
-                pair.shared_point(recovery_point),
-                target.filter(|target| self.source_has(*target)),
-            ];
+            let needed = [pair.shared_point(recovery_point), self.resumable_target()];
             // After a recovery of the other site, a point that is not ready yet may be the base.
             let ready = pair
                 .source

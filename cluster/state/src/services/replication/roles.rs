@@ -7,6 +7,7 @@ use weft_proto::id::VolumeId;
 use super::points::{check_interval, check_point_id};
 use super::{BYTES_PER_SECOND, Group, NewReplica, PlanChange, PointId, Replica, Replication};
 use crate::map::Volume;
+use crate::model::Operation;
 use crate::services::{GROUP_VOLUMES_MAX, conflict};
 use crate::{ClusterState, Refusal, Reply, invalid, names};
 
@@ -182,7 +183,21 @@ impl ClusterState {
             });
             self.volume_mut(id)?.request_point(point, seed, at);
         }
+        self.release_trashed_members(name);
         Ok(true)
+    }
+
+    /// Takes the volumes in the trash out of a demoted group. Restored, such a volume would be a primary among replicas.
+    fn release_trashed_members(&mut self, name: &str) {
+        let records = self.map.replication_records();
+        let trashed =
+            records.filter(|(volume, record)| record.group == name && volume.allows(Operation::Untrash));
+        for id in Vec::from_iter(trashed.map(|(volume, _)| volume.id)) {
+            self.retire_points(id, |_, _| true);
+            if let Ok(volume) = self.volume_mut(id) {
+                volume.services.replication = None;
+            }
+        }
     }
 
     pub(super) fn promote(
@@ -329,7 +344,9 @@ impl Group<'_> {
     #[must_use]
     pub fn lacks_point(&self) -> String {
         let name = self.name();
-        if self.yielded().is_some() {
+        if self.is_recovering() {
+            format!("the recovered points of {name} are being checked; try again when its volumes serve")
+        } else if self.yielded().is_some() {
             format!("the demotion of {name} has not finished; run `weft replication demote {name}`")
         } else if self.is_replica() {
             format!("replication {name} has no complete point yet; wait for its first copy")

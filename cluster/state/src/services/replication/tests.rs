@@ -419,6 +419,17 @@ fn health_reports_a_missed_point_at_the_replica_and_an_old_point_at_the_primary(
     assert!(!sites.sites[A].findings(now + 3600).contains(&old));
     assert!(sites.sites[A].findings(now + 86_400).contains(&old));
     let site = &mut sites.sites[A];
+    let mut reports = crate::report::Reports::new();
+    for member in 0..2 {
+        let volume = site.volume(member);
+        let owner = volume.phase.owner().unwrap();
+        let empty = crate::report::AgentReport::new(owner.incarnation);
+        let report = reports.entry(owner.node).or_insert(empty);
+        report.volumes.entry(volume.id).or_default().point_bytes = Some(3 << 30);
+    }
+    let health = crate::health::assess(&site.cluster.state, &reports, &Default::default(), now + 86_400);
+    let finding = health.checks.iter().find(|check| check.code == old).unwrap();
+    assert!(format!("{finding:?}").contains("keeps at least 6"), "{finding:?}");
     site.cluster.accept(
         C::Remove {
             group: "g".into(),
@@ -427,6 +438,100 @@ fn health_reports_a_missed_point_at_the_replica_and_an_old_point_at_the_primary(
         .into(),
     );
     assert!(!site.findings(now + 86_400).contains(&old) && site.volume(0).services.snapshots.is_empty());
+}
+
+fn lose_blocks(site: &mut sites::OneSite, lost_bytes: u64) {
+    let volume = site.cluster.state.map.volumes.get_mut(&site.ids[0]).unwrap();
+    volume.salvage.loss = Some(crate::salvage::Loss {
+        lost_bytes,
+        ..Default::default()
+    });
+}
+
+#[test]
+fn a_failing_cycle_gives_up_a_damaged_target_and_so_does_a_full_copy() {
+    for is_full in [false, true] {
+        let mut sites = replicated();
+        sites.write(A, 0, 1);
+        sites.begin(B).unwrap();
+        let failure = C::Report {
+            group: "g".into(),
+            request: 0,
+            outcome: Outcome::Failed("lost".into()),
+        };
+        sites.sites[B].cluster.accept(failure.into());
+        assert!(matches!(sites.next_step(B), Step::Copy(_)));
+        if is_full {
+            let sync = C::Sync {
+                group: "g".into(),
+                request: 1,
+                is_full,
+            };
+            sites.sites[B].cluster.accept(sync.into());
+        } else {
+            lose_blocks(&mut sites.sites[A], 4096);
+        }
+        assert_eq!(sites.next_step(B), Step::Take);
+        sites.write(A, 0, 2);
+        sites.cycle(B);
+        assert_eq!(sites.sites[B].contents(), sites.sites[A].contents());
+    }
+}
+
+#[test]
+fn a_site_with_lost_blocks_says_so_and_follows_by_a_full_copy() {
+    let mut sites = replicated();
+    assert_eq!(sites.sites[B].group().damage(), None);
+    lose_blocks(&mut sites.sites[B], 4096);
+    let damage = sites.sites[B].group().damage().unwrap();
+    assert!(
+        damage.contains("replica v0") && damage.contains("sync g --full"),
+        "{damage}"
+    );
+    assert_eq!(sites.cycle(B), sites::BLOCKS);
+    lose_blocks(&mut sites.sites[B], 0);
+    assert_eq!(sites.cycle(B), 0);
+}
+
+#[test]
+fn a_volume_that_was_in_the_trash_during_a_demotion_returns_as_an_ordinary_volume() {
+    let mut sites = replicated();
+    let site = &mut sites.sites[A];
+    let volume = site.ids[1];
+    let pool = site.volume(1).pool;
+    site.cluster.accept(
+        ServiceCommand::SetTrashPeriod {
+            pool,
+            seconds: 86_400,
+        }
+        .into(),
+    );
+    site.cluster
+        .accept(ServiceCommand::Trash { volume, at: 1 }.into());
+    sites.demote(A);
+    let site = &mut sites.sites[A];
+    site.cluster.accept(
+        ServiceCommand::Restore {
+            volume,
+            name: "v1".into(),
+        }
+        .into(),
+    );
+    assert_eq!(site.group().ids(), [site.ids[0]]);
+    assert!(site.volume(1).services.replication.is_none() && site.volume(1).services.snapshots.is_empty());
+}
+
+#[test]
+fn a_point_from_before_a_correction_of_the_clock_counts_as_missed() {
+    let sites = replicated();
+    let group = sites.sites[B].group();
+    assert_eq!(group.lag_seconds(sites.now - 5), Some(0));
+    assert_eq!(group.lag_seconds(sites.now - 500), None);
+    assert!(
+        sites.sites[B]
+            .findings(sites.now - 500)
+            .contains(&"replication_behind".to_owned())
+    );
 }
 
 #[test]
