@@ -245,6 +245,9 @@ pub(crate) async fn record(weft: &Path, directory: &Path, subnet: [u8; 3]) -> an
     if level.supports(Feature::Holds) {
         agents.weft_ok(&["snapshot", "hold", "narrow@first", "audit"])?;
     }
+    if level.supports(Feature::Replication) {
+        crate::replication::replicate(&agents, "wide").await?;
+    }
     kill_under_load(&mut agents, &load, &volumes).await?;
 
     for agent in &agents.list {

@@ -6,6 +6,7 @@ mod cluster;
 #[path = "../../tests/agents/fixtures/contents.rs"]
 mod contents;
 mod raft;
+mod replication;
 mod transfers;
 
 use std::fs::{self, File};

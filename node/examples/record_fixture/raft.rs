@@ -216,7 +216,7 @@ impl Driver {
             .next_back()
             .filter(|_| map.supports(Feature::Holds))
         {
-            for command in crate::transfers::commands(last)? {
+            for command in crate::transfers::commands(last, map.level)? {
                 self.propose(command).await?.accepted()?;
             }
         }

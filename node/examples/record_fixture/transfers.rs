@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use weft_proto::filter::FilterSpec;
 use weft_proto::id::{HostId, NodeId, VolumeId};
-use weft_state::Command;
 use weft_state::adapters::ManagedAdapter;
 use weft_state::command::NewVolume;
 use weft_state::labels::Selector;
@@ -14,9 +13,11 @@ use weft_state::services::{
     Retention, ServiceCommand,
 };
 use weft_state::stops::StopCommand;
+use weft_state::{Command, Feature, Level};
 
-/// Returns commands that leave an adapter, labels, schedules, a reservation, a held snapshot and an unfinished volume. `last` is the newest volume.
-pub(crate) fn commands(last: &Volume) -> anyhow::Result<Vec<Command>> {
+/// Returns commands that leave an adapter, labels, schedules, a reservation, a held snapshot and an unfinished volume, and
+/// replications where `level` has them. `last` is the newest volume.
+pub(crate) fn commands(last: &Volume, level: Level) -> anyhow::Result<Vec<Command>> {
     let schedule = BackupSchedule {
         every_seconds: 86_400,
         retention: Retention {
@@ -52,7 +53,13 @@ pub(crate) fn commands(last: &Volume) -> anyhow::Result<Vec<Command>> {
     });
     let selector: Selector = "tier=gold,!test".parse().map_err(anyhow::Error::msg)?;
     let volume = VolumeId(last.id.0 + 1);
-    Ok(vec![
+    let replica = NewVolume {
+        name: "mirror".to_owned(),
+        subnqn: "nqn.2026-11.io.weft:fixture:mirror".parse()?,
+        uuid: [4; 16],
+        ..(*new).clone()
+    };
+    let mut commands = vec![
         ServiceCommand::SetAdapter {
             name: "hv1".to_owned(),
             adapter: Some(ManagedAdapter {
@@ -124,5 +131,13 @@ pub(crate) fn commands(last: &Volume) -> anyhow::Result<Vec<Command>> {
             expired: None,
         }
         .into(),
-    ])
+    ];
+    if level.supports(Feature::Replication) {
+        // The commands above have given `last` a snapshot.
+        let mut primary = last.clone();
+        primary.services.last_snapshot += 1;
+        let replication = crate::replication::commands(&primary, replica, VolumeId(volume.0 + 1));
+        commands.extend(replication.into_iter().map(Command::from));
+    }
+    Ok(commands)
 }

@@ -247,6 +247,14 @@ fn a_cluster_of_level_8_opens() {
     opens_takes_writes_and_restarts(8, |agents| {
         let gap = gap_of_clone(agents);
         assert_eq!([&gap["cause"], &gap["state"]], ["plain_base", "declined"]);
+        let primary = run(agents, "replication status wide");
+        assert_eq!(primary["recovery_point"]["name"], "point-000000000001");
+        assert_eq!(run(agents, "replication status standby")["role"], "replica");
+        crate::common::expect_refusal(agents, "snapshot create standby s", 4, "is a replica");
+        assert_eq!(
+            run(agents, "replication promote standby --force --yes")["role"],
+            "primary"
+        );
     });
 }
 
