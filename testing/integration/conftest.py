@@ -36,19 +36,20 @@ def listens(host, port):
 
 
 class Cluster:
-    """Agents without privileges, at 127.0.1.N. The default pool has 2+1."""
+    """Agents without privileges, at 127.0.1.N or in another `network`. The default pool has 2+1."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, network="127.0.1"):
+        self.network = network
         self.directory = directory
         self.agents = {}
         # The checkout may be closed to other users.
         self.program = shutil.copy(PROGRAM, directory / "program")
-        self.environment = {"XDG_CONFIG_HOME": str(directory), "WEFT_CLUSTER": "127.0.1.1:7420,127.0.1.2:7420"}
+        self.environment = {"XDG_CONFIG_HOME": str(directory), "WEFT_CLUSTER": f"{network}.1:7420,{network}.2:7420"}
 
     def start(self, number, rack="rack1", drives=1, api="", size="2G", settings=None):
         own = self.directory / f"n{number}"
         own.mkdir()
-        setup = ["setup", "--no-start", "--name", f"n{number}", "--rack", rack, "--address", f"127.0.1.{number}"]
+        setup = ["setup", "--no-start", "--name", f"n{number}", "--rack", rack, "--address", f"{self.network}.{number}"]
         setup += ["--settings", json.dumps(settings)] if settings else []
         for index in range(drives):
             run("truncate", f"--size={size}", own / f"drive{index}")
@@ -60,14 +61,16 @@ class Cluster:
         with open(own / "log", "w") as log:
             options = {"stdin": subprocess.PIPE, "stderr": log, "user": NOBODY, "group": NOBODY, "extra_groups": []}
             self.agents[number] = subprocess.Popen(command, cwd=own, **options)
-        wait_until(lambda: listens(f"127.0.1.{number}", 7420))
+        wait_until(lambda: listens(f"{self.network}.{number}", 7420))
 
-    def form(self, nodes=3, secure=True, api=""):
+    def form(self, nodes=3, secure=True, api="", settings=None):
         for number in range(1, nodes + 1):
             if number not in self.agents:
-                self.start(number, api=api)
-        others = ",".join(f"127.0.1.{number}:7420" for number in range(2, nodes + 1))
-        self.weft("init", "--name", "prod", "--agent", "127.0.1.1:7420", "--join", others, *["--secure"] * secure)
+                self.start(number, api=api, settings=settings)
+        others = ",".join(f"{self.network}.{number}:7420" for number in range(2, nodes + 1))
+        self.weft(
+            "init", "--name", "prod", "--agent", f"{self.network}.1:7420", "--join", others, *["--secure"] * secure
+        )
         self.weft("pool", "set", "default", "--ec", "2+1")
         wait_until(lambda: (now := self.weft("status"))["status"] == "ok" and len(now["voters"]) == 3)
         if secure:
@@ -97,8 +100,17 @@ def only_loopback():
 
 @pytest.fixture
 def cluster():
+    yield from running("127.0.1")
+
+
+@pytest.fixture
+def second_cluster():
+    yield from running("127.0.2")
+
+
+def running(network):
     with tempfile.TemporaryDirectory() as directory:
-        cluster = Cluster(Path(directory))
+        cluster = Cluster(Path(directory), network)
         yield cluster
         ended = [number for number, agent in cluster.agents.items() if agent.poll() is not None]
         for number in list(cluster.agents):

@@ -589,6 +589,45 @@ def test_backups_are_made_scheduled_verified_restored_and_deleted(cluster, page)
     assert cluster.weft("backup", "schedule", "list") == []
 
 
+def test_a_replication_is_created_drilled_promoted_demoted_and_ended(cluster, second_cluster, page):
+    north = second_cluster
+    north.form(secure=False)
+    cluster.form(settings={"peer": [{"name": "north", "cluster": ["127.0.2.1:7420"]}]})
+    for name in ("db", "db-log"):
+        north.weft("volume", "create", name, "--size", "8MiB")
+    sign_in(page, cluster.token, "replications")
+    submit(page, "Replicate volumes", "Create", peer="north", volumes="db, nothing")
+    expect(page.locator("dialog .problem")).to_contain_text("nothing")
+    confirm(page, "Create", volumes="db, db-log", every="1d")
+    group = row(page, "db-log")
+    expect(group).to_contain_text("idle")
+    screenshot(page, "replications")
+    submit(group, "Change", "Save", max_bytes_per_second="50MiB")
+    closed(page)
+    submit(group, "Pause")
+    expect(group).to_contain_text("paused")
+    submit(group, "Resume")
+    closed(page)
+    submit(group, "Copy now")
+    closed(page)
+    submit(group, "Drill")
+    closed(page)
+    assert cluster.weft("volume", "show", "db-log-drill")["info"]["clone_of"].startswith("db-log@point-")
+    assert cluster.weft("replication", "status", "db")["max_bytes_per_second"] == 50 << 20
+
+    submit(group, "Promote")
+    expect(page.locator("dialog .problem")).to_contain_text("the other site is not demoted")
+    north.weft("replication", "demote", "db")
+    confirm(page, "Promote")
+    expect(group).to_contain_text("primary")
+    submit(group, "Demote")
+    expect(group).to_contain_text("demoted")
+    submit(group, "Force", "Promote", confirmation="db")
+    expect(group).to_contain_text("primary")
+    submit(group, "End", confirmation="db")
+    expect(page.get_by_text("No volume is replicated")).to_be_visible()
+
+
 def test_a_role_sees_only_the_pages_and_actions_that_it_may_use(cluster, page):
     cluster.form(api=repository(cluster))
     cluster.weft("pool", "set", "default", "--trash", "1d")
@@ -614,7 +653,7 @@ def test_a_role_sees_only_the_pages_and_actions_that_it_may_use(cluster, page):
         "nodes/n1": ("Node n1", set()),
         "drives/n1-drive0": ("Drive n1-drive0", set()),
     }
-    common = ["Overview", "Volumes", "Pools", "Schedules", "Trash"]
+    common = ["Overview", "Volumes", "Pools", "Schedules", "Replication", "Trash"]
     refused = []
     page.on("response", lambda response: response.status == 403 and refused.append(response.url))
     for role, options, pages in (
