@@ -1,6 +1,7 @@
 # shellcheck shell=sh
-# A server with systemd mounts volumes of its own agent in three ways. It is shut down with data in its page cache (BOOT=1),
-# loses its power (2), and undoes the persistent mount (3). make-server has its system.
+# A server with systemd mounts volumes of its own agent in three ways, and maps a volume. It is shut down with data in its
+# page cache (BOOT=1), loses its power (2), and undoes the persistent mount and mapping (3).
+# make-server has its system.
 set -e
 export SYSTEMD_PAGER=cat SYSTEMD_COLORS=0
 step() { echo "guest: $*"; }
@@ -25,7 +26,7 @@ case $BOOT in
   truncate -s 1G /var/lib/weft/drive
   weft setup --address 127.0.0.1 --drive /var/lib/weft/drive
   wait_for weft init --name guest --agent 127.0.0.1:7420 --voters 1
-  for volume in kept plain listed; do wait_for weft volume create $volume --size 64MiB --ec 1+0 --no-redundancy; done
+  for volume in kept plain listed raw; do wait_for weft volume create $volume --size 64MiB --ec 1+0 --no-redundancy; done
   step "the manual's lines for nvme-cli"
   weft volume attach listed --host "$(cat /etc/nvme/hostnqn)"
   echo '--transport=tcp --traddr=127.0.0.1 --trsvcid=8009 --keep-alive-tmo=5 --reconnect-delay=2 --ctrl-loss-tmo=-1' \
@@ -39,6 +40,9 @@ case $BOOT in
   systemctl start /srv/listed
   weft volume mount kept "$kept" --mkfs ext4 --persistent
   weft volume mount plain /srv/plain --mkfs ext4
+  weft volume map raw --persistent
+  head -c 1048576 /dev/urandom > /dev/weft/raw
+  sha256sum /dev/weft/raw >> /root/sums
   for directory in "$kept" /srv/plain /srv/listed; do write_file "$directory/unsynced"; done
   power_off
   ;;
@@ -68,6 +72,9 @@ case $BOOT in
   weft volume unmount kept "$kept"
   if is_mounted "$kept" || systemctl cat weft-mount-kept.service || weft host list | grep kept; then false; fi
   [ -z "$(ls /etc/weft/mounts)" ]
+  weft volume unmap raw
+  if [ -L /dev/weft/raw ] || systemctl cat weft-map-raw.service || weft host list | grep raw; then false; fi
+  [ -z "$(ls /etc/weft/maps)" ]
   power_off
   ;;
 esac

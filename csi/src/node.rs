@@ -105,6 +105,8 @@ impl NodeService {
             transport,
             dhchap_secret: secret(Kind::Host),
             dhchap_ctrl_secret: secret(Kind::Controller),
+            io_queues: None,
+            is_read_only: false,
         })
     }
 }

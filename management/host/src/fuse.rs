@@ -101,7 +101,7 @@ impl Connector for Fuse {
             export::secrets::send(&file, target)?;
         }
         if self.device(&target.subnqn).is_none() {
-            loop_device::create(&file, file.metadata()?.blksize(), false)?;
+            loop_device::create(&file, file.metadata()?.blksize(), target.is_read_only)?;
         }
         Ok(())
     }

@@ -106,6 +106,12 @@ impl Controller {
         }
     }
 
+    /// Returns the number of the path's queues without the admin queue, once the path has I/O queues.
+    pub(crate) fn io_queues(&self) -> Option<u16> {
+        let all: u16 = attribute(&self.0, "queue_count").parse().ok()?;
+        all.checked_sub(1).filter(|count| *count > 0)
+    }
+
     pub(crate) fn is_live(&self) -> bool {
         attribute(&self.0, "state") == "live"
     }
@@ -165,7 +171,7 @@ pub(crate) struct Access {
 
 impl Access {
     /// Returns the options of one path. Its timeouts are those of the lines that `weft volume attach` prints.
-    fn options(&self, address: SocketAddr) -> anyhow::Result<String> {
+    fn options(&self, address: SocketAddr, io_queues: Option<u16>) -> anyhow::Result<String> {
         // A path with new secrets is opened beside the one that it replaces.
         let mut options = format!(
             "transport={},traddr={},trsvcid={},hostid={},duplicate_connect,\
@@ -175,6 +181,9 @@ impl Access {
             address.port(),
             hostid(&self.host)
         );
+        if let Some(count) = io_queues {
+            options += &format!(",nr_io_queues={count}");
+        }
         for (key, value) in [
             ("nqn", Some(self.subnqn.as_str())),
             ("hostnqn", Some(self.host.as_str())),
@@ -196,8 +205,8 @@ impl Access {
         Ok(options)
     }
 
-    pub(crate) fn open(&self, address: SocketAddr) -> anyhow::Result<()> {
-        let options = self.options(address)?;
+    pub(crate) fn open(&self, address: SocketAddr, io_queues: Option<u16>) -> anyhow::Result<()> {
+        let options = self.options(address, io_queues)?;
         let fabrics = File::options().write(true).open(FABRICS);
         let opened = fabrics.and_then(|mut file| file.write_all(options.as_bytes()));
         let needs = if self.tls_key.is_some() {
@@ -248,7 +257,12 @@ impl Connector for Kernel {
         let mut attempts = 0..4;
         while let Some(attempt) = attempts.next().filter(|_| !missing.is_empty()) {
             std::thread::sleep(Duration::from_millis(250) * attempt);
-            missing.retain(|address| access.open(*address).map_err(|error| failure = error).is_err());
+            missing.retain(|address| {
+                access
+                    .open(*address, target.io_queues)
+                    .map_err(|error| failure = error)
+                    .is_err()
+            });
         }
         let (current, _) = access.controllers();
         if current.is_empty() {
@@ -310,16 +324,18 @@ mod tests {
             dhchap_ctrl_secret: None,
         };
         let address = "[::1]:4420".parse().unwrap();
-        let text = access.options(address).unwrap();
+        let text = access.options(address, Some(4)).unwrap();
         assert!(
             text.starts_with("transport=tcp,traddr=::1,trsvcid=4420,hostid="),
             "{text}"
         );
         assert!(
-            text.ends_with(",ctrl_loss_tmo=-1,nqn=nqn.s,hostnqn=nqn.h,dhchap_secret=DHHC-1:00:a:"),
+            text.ends_with(
+                ",ctrl_loss_tmo=-1,nr_io_queues=4,nqn=nqn.s,hostnqn=nqn.h,dhchap_secret=DHHC-1:00:a:"
+            ),
             "{text}"
         );
         access.subnqn = "nqn.s,traddr=::2".parse().unwrap();
-        assert!(access.options(address).is_err());
+        assert!(access.options(address, None).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Volumes as block devices and file systems of a Linux host, for the CSI driver and `weft volume mount`.
+//! Volumes as block devices and file systems of a Linux host, for the CSI driver, `weft volume mount` and `weft volume map`.
 //!
 //! A [`Host`] connects a volume by one of two methods: the kernel's NVMe/TCP host with multipath (`kernel`), or a loop
 //! device over a FUSE file that Weft's own initiator serves (`fuse`, [`export`]). Each step can be repeated, and finds what
@@ -15,6 +15,8 @@ pub mod format;
 mod fuse;
 mod kernel;
 mod keyring;
+#[doc(hidden)]
+pub mod links;
 pub mod loop_device;
 pub mod mounts;
 mod paths;
@@ -22,6 +24,8 @@ mod record;
 mod repair;
 pub mod superblock;
 mod tools;
+#[doc(hidden)]
+pub mod users;
 
 use std::fs;
 use std::net::SocketAddr;
@@ -42,7 +46,7 @@ pub use repair::Repairer;
 /// Time for a device to appear, or to show a new size. It outlasts a failover.
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// Has an empty file for each subsystem that was mounted since the boot.
+/// Has an empty file for each subsystem and each link that was used since the boot.
 const LOCKS: &str = "/run/weft-locks";
 
 /// Paths of a volume: more than it can lose nodes, and few enough for a large cluster.
@@ -64,6 +68,12 @@ pub struct Target {
     pub dhchap_secret: Option<String>,
     /// The controller secret, likewise.
     pub dhchap_ctrl_secret: Option<String>,
+    /// The most I/O queues on each of the kernel's paths. `None` for a queue on each CPU.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub io_queues: Option<u16>,
+    /// Whether the subsystem is a snapshot. The kernel's NVMe host learns that by itself, and a loop device does not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_read_only: bool,
 }
 
 /// Linux refuses two identifiers for one host NQN, so the identifier follows from the NQN.
@@ -176,25 +186,28 @@ impl Host {
         own.find_map(|record| fs::read_to_string(record.name_file()).ok())
     }
 
-    /// Checks that no file system of this machine uses a subsystem, except through the device of `volume`. Another
+    /// Checks that no file system or mapping of this machine uses a subsystem, except through the device of `volume`. Another
     /// directory or name may have a second device, with a cache of its own.
     ///
     /// # Errors
     /// They name the device.
     pub fn check_no_other_user(&self, volume: &str, subnqn: &Nqn) -> anyhow::Result<()> {
         let own = self.device(volume);
-        let mut devices = kernel::Kernel
-            .device(subnqn)
-            .into_iter()
-            .chain(fuse::all_devices(subnqn));
-        match devices.find(|device| Some(device) != own.as_ref() && mounts::is_claimed(device)) {
-            Some(device) => bail!(
+        let mut devices = fuse::all_devices(subnqn);
+        devices.extend(kernel::Kernel.device(subnqn));
+        devices.retain(|device| Some(device) != own.as_ref());
+        for device in devices {
+            if let Some(link) = links::leading_to(&device) {
+                bail!("the volume is mapped as {}; unmap it first", link.display());
+            }
+            ensure!(
+                !mounts::is_claimed(&device),
                 "the volume is in use as {0}, which another --state-dir or a former name has connected; see \
                  `findmnt {0}`, and unmount it with those",
                 device.display()
-            ),
-            None => Ok(()),
+            );
         }
+        Ok(())
     }
 
     /// Both are asked, because the method may have changed since a volume was connected.
@@ -256,6 +269,8 @@ impl Host {
             ..target.clone()
         };
         record.set_paths(&target.addresses)?;
+        // The new device may get the node of a device that has vanished.
+        links::remove_outdated();
         connector.connect(&target, tls_key)?;
         wait_for("the device to appear", || {
             Ok(connector.device(&target.subnqn).filter(|device| device.exists()))
@@ -387,7 +402,11 @@ impl Host {
 /// # Errors
 /// The lock cannot be created.
 pub fn lock_subsystem(subnqn: &Nqn) -> anyhow::Result<fs::File> {
-    let path = Path::new(LOCKS).join(file_name(subnqn.as_str()));
+    lock(subnqn.as_str())
+}
+
+fn lock(name: &str) -> anyhow::Result<fs::File> {
+    let path = Path::new(LOCKS).join(file_name(name));
     let lock = || {
         std::os::unix::fs::DirBuilderExt::mode(fs::DirBuilder::new().recursive(true), 0o700).create(LOCKS)?;
         let file = fs::File::create(&path)?;

@@ -88,15 +88,23 @@ fn repair(record: &Record, subnqn: &Nqn, listing: &mut Listing) -> anyhow::Resul
     };
     let wanted = paths::choose(subnqn, listed, &kernel::addresses(&controllers));
     record.set_paths(&wanted)?;
-    let added = add(&first.access()?, &kernel::unopened(&controllers, &wanted));
+    let io_queues = controllers.iter().filter_map(Controller::io_queues).max();
+    let added = add(
+        &first.access()?,
+        &kernel::unopened(&controllers, &wanted),
+        io_queues,
+    );
     delete_surplus(subnqn, listed, &wanted)?;
     added
 }
 
-fn add(access: &Access, addresses: &[SocketAddr]) -> anyhow::Result<()> {
+fn add(access: &Access, addresses: &[SocketAddr], io_queues: Option<u16>) -> anyhow::Result<()> {
     let mut result = Ok(());
     for address in addresses {
-        match access.probe(*address).and_then(|()| access.open(*address)) {
+        match access
+            .probe(*address)
+            .and_then(|()| access.open(*address, io_queues))
+        {
             Ok(()) => tracing::info!(subnqn = %access.subnqn, %address, "path added"),
             Err(error) => result = result.and(Err(error)),
         }

@@ -1,7 +1,9 @@
-//! `weft volume mount`, and the code that it shares with `weft volume unmount`.
+//! `weft volume mount`, and the code that it shares with `unmount`, `map` and `unmap`.
 
 mod helper;
+mod map;
 mod persistent;
+mod unit;
 mod unmount;
 
 use std::net::SocketAddr;
@@ -13,6 +15,7 @@ use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use weft_client::{HostAttachment, parse};
 use weft_host::format::{self, Finding};
+use weft_host::links::Link;
 use weft_host::superblock::BLOCK_BYTES;
 use weft_host::{Host, Method, Target, check, filesystem, mounts};
 use weft_proto::fabrics::TransportType;
@@ -21,7 +24,9 @@ use weft_state::Feature;
 use weft_state::secrets::{Holder, Kind, SecretSet};
 
 pub(crate) use self::helper::MountHelperCommand;
+pub(crate) use self::map::{MapArgs, UnmapArgs};
 use self::persistent::Saved;
+use self::unit::Unit;
 pub(crate) use self::unmount::UnmountArgs;
 use super::values::{TRANSPORTS, one_of};
 use super::{Result, Session};
@@ -70,16 +75,43 @@ impl ConnectionArgs {
         Host::new(&self.state_dir, self.attach, exporter.into()).context("--state-dir")
     }
 
+    /// Chooses the kernel's NVMe host for the persistent connection `local`.
+    fn require_kernel(&mut self, local: &str) -> anyhow::Result<()> {
+        let host = self.host()?;
+        let is_fuse =
+            self.attach == Method::Fuse || host.device(local).is_some() && host.repair_log(local).is_none();
+        ensure!(
+            !is_fuse,
+            "a persistent mount or mapping cannot use FUSE; unmount or unmap the volume, and use --attach kernel"
+        );
+        self.attach = Method::Kernel;
+        Ok(())
+    }
+
     /// Like `host`, and takes the lock that serializes mount commands on this machine. Dropping the file releases the lock.
     fn locked_host(&self) -> anyhow::Result<(Host, std::fs::File)> {
-        ensure!(
-            rustix::process::geteuid().is_root(),
-            "mounts need root; run this with sudo"
-        );
+        check_root("mounts")?;
         let (host, lock) = (self.host()?, std::fs::File::open(&self.state_dir)?);
         lock.lock()?;
         Ok((host, lock))
     }
+}
+
+fn check_root(what: &str) -> anyhow::Result<()> {
+    ensure!(
+        rustix::process::geteuid().is_root(),
+        "{what} need root; run this with sudo"
+    );
+    Ok(())
+}
+
+/// Refuses to treat the connection that this machine knows as `local` as a mount's, if it belongs to a mapping.
+fn check_not_mapped(local: &str) -> anyhow::Result<()> {
+    ensure!(
+        Link::of_key(local).is_none(),
+        "the volume is mapped as {local}; run `weft volume unmap` first"
+    );
+    Ok(())
 }
 
 pub(super) fn host_name() -> String {
@@ -89,11 +121,11 @@ pub(super) fn host_name() -> String {
         .to_owned()
 }
 
-/// Returns this machine's host NQN for mounts. A hash of the machine ID distinguishes two machines with the same name. A
+/// Returns this machine's host NQN for mounts and mappings. A hash of the machine ID distinguishes two machines with the same name. A
 /// persistent mount keeps its NQN when the machine is renamed.
-fn own_nqn(saved: Option<&Saved>) -> anyhow::Result<Nqn> {
+fn own_nqn(saved: Option<&Target>) -> anyhow::Result<Nqn> {
     if let Some(saved) = saved {
-        return Ok(saved.target.host.clone());
+        return Ok(saved.host.clone());
     }
     let id = Sha256::digest([b"weft", &*std::fs::read("/etc/machine-id").unwrap_or_default()].concat());
     let id = u32::from_be_bytes([id[0], id[1], id[2], id[3]]);
@@ -208,13 +240,7 @@ impl MountArgs {
             }
         }
         if self.persistent || saved.is_some() {
-            let is_fuse = self.connection.attach == Method::Fuse;
-            let host = self.connection.host()?;
-            ensure!(
-                !is_fuse && (host.device(local).is_none() || host.repair_log(local).is_some()),
-                "a persistent mount cannot use FUSE; unmount the volume, and mount it with --attach kernel"
-            );
-            self.connection.attach = Method::Kernel;
+            self.connection.require_kernel(local)?;
         }
         Ok(saved)
     }
@@ -231,6 +257,7 @@ impl Session {
         let info = self.client.volume(&args.name).await?.info;
         // This machine's records use the name that the volume had when it was connected.
         let local = &host.name_of(&info.subnqn).unwrap_or_else(|| args.name.clone());
+        check_not_mapped(local)?;
         let _volume_lock = weft_host::lock_subsystem(&info.subnqn)?;
         host.check_no_other_user(local, &info.subnqn)?;
         if let Some(device) = host
@@ -252,7 +279,7 @@ impl Session {
         let host = args.connection.host()?;
         let name = &args.name;
         let directory = &args.directory;
-        let nqn = own_nqn(saved.as_ref())?;
+        let nqn = own_nqn(saved.as_ref().map(|saved| &saved.target))?;
         let former = host
             .transport(local)
             .or(saved.as_ref().map(|saved| saved.target.transport));
@@ -295,7 +322,7 @@ impl Session {
                 },
             )?;
             if args.persistent {
-                persistent::start(local)
+                Unit::of_mount(local).start()
             } else {
                 Ok(())
             }
@@ -314,7 +341,7 @@ impl Session {
                 device.display()
             );
             if is_persistent {
-                text += &format!("{} mounts it at each boot\n", persistent::unit_name(local));
+                text += &format!("{} mounts it at each boot\n", Unit::of_mount(local).name());
             }
             text
         });
@@ -392,6 +419,8 @@ impl Session {
             transport,
             dhchap_secret: secret(Kind::Host),
             dhchap_ctrl_secret: secret(Kind::Controller),
+            io_queues: None,
+            is_read_only: false,
         };
         Ok((target, secret(Kind::TlsPsk)))
     }

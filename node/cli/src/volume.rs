@@ -16,7 +16,7 @@ use weft_state::redundancy::VolumeHealth;
 use weft_state::services::Qos;
 
 use super::attach::{AttachArgs, AttachmentArgs};
-use super::mount::{MountArgs, UnmountArgs};
+use super::mount::{MapArgs, MountArgs, UnmapArgs, UnmountArgs};
 use super::options::{ConsentArgs, FlattenArgs, warn};
 use super::output::{or_dash, table};
 use super::salvage::SalvageArgs;
@@ -133,6 +133,12 @@ pub(crate) enum VolumeCommand {
     /// Undo `weft volume mount`.
     #[command(visible_alias = "umount")]
     Unmount(UnmountArgs),
+    /// Attach a volume to this machine, and connect it as the raw block device /dev/weft/NAME. Needs root.
+    ///
+    /// Repeat the command to make the device take on a new size or new secrets.
+    Map(MapArgs),
+    /// Undo `weft volume map`, unless the device is open.
+    Unmap(UnmapArgs),
     /// Transfer ownership of a volume to another node, and pin the volume there until `weft volume set --unpin`. No data
     /// is copied.
     Move {
@@ -254,6 +260,8 @@ impl Session {
             VolumeCommand::Attach(args) => self.attach(args).await?,
             VolumeCommand::Mount(args) => self.mount(args).await?,
             VolumeCommand::Unmount(args) => self.unmount(args).await?,
+            VolumeCommand::Map(args) => self.map_volume(args).await?,
+            VolumeCommand::Unmap(args) => self.unmap_volume(args).await?,
             VolumeCommand::Detach(args) => self.detach(args).await?,
             VolumeCommand::Move { name, to } => output.one(&client.move_volume(&name, &to).await?, |moved| match moved.pinned {
                 true => format!("volume {name} is owned by {to}, and pinned there until `weft volume set {name} --unpin`\n"),

@@ -41,6 +41,7 @@ mod debian;
 mod drive_faults;
 mod follow;
 mod iscsi;
+mod map;
 mod network;
 mod nvme;
 mod ocfs2;
@@ -74,7 +75,7 @@ const GUEST_HOSTNQN: &str = "nqn.2014-08.org.nvmexpress:uuid:6b1f2c3d-0000-4000-
 type Test = fn(&Path) -> anyhow::Result<()>;
 
 /// The name, title and function of each test. The longest tests come first, so that none is left to run alone at the end.
-const TESTS: [(&str, &str, Test); 27] = [
+const TESTS: [(&str, &str, Test); 28] = [
     ("debian", "the package on Debian 12", debian::test),
     ("zns", "ZNS drives with zones of a real size", zoned::zns),
     ("null-blk", "small zones that fill up", zoned::null_blk),
@@ -105,6 +106,7 @@ const TESTS: [(&str, &str, Test); 27] = [
         adapter::outlives_its_agent,
     ),
     ("migration", "a guest that migrates under load", adapter::migrates),
+    ("map", "two guests that map one volume", map::test),
     ("ocfs2", "two guests on one volume", ocfs2::test),
     ("csi", "the CSI driver with the kernel's multipath", csi::test),
     ("drives", "volumes as drives of a guest", volumes_are_drives),

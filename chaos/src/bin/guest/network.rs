@@ -15,7 +15,7 @@ use weft_node::config::{EngineConfig, FabricConfig};
 use weft_node::local_cluster::{Agents, Options};
 
 /// The tests that need the namespace.
-pub(super) const TESTS: [&str; 3] = ["csi", "paths", "tls-keys"];
+pub(super) const TESTS: [&str; 4] = ["csi", "map", "paths", "tls-keys"];
 
 const INSIDE: &str = "WEFT_TEST_IN_NAMESPACE";
 

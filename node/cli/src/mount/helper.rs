@@ -1,4 +1,4 @@
-//! `weft mount-helper`: what runs for a mount after `weft volume mount` has ended.
+//! `weft mount-helper`: what runs for a mount or a mapping after its command has ended.
 //!
 //! None of it takes the lock of the host, so that a volume which hangs at boot does not hold up the others.
 
@@ -12,8 +12,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::Subcommand;
-use weft_host::{Host, Method, Repairer, filesystem};
+use weft_host::links::{self, Link};
+use weft_host::{Host, Method, Repairer, Target, filesystem};
 
+use super::map::{self, SavedMapping};
 use super::persistent::{self, Saved};
 use super::{ConnectionArgs, connect, grow, mount_if_needed, unmount_if_mounted, warn_of_missing_paths};
 
@@ -36,6 +38,16 @@ pub(crate) enum MountHelperCommand {
         /// Volume name.
         name: String,
     },
+    /// Connect a persistent mapping, and create its link. Waits for the cluster.
+    StartMap {
+        /// The link's name.
+        name: String,
+    },
+    /// Remove the link of a persistent mapping, and disconnect it. The volume stays attached.
+    StopMap {
+        /// The link's name.
+        name: String,
+    },
     /// Repair a volume's paths until the file on standard input is removed.
     RepairPaths {
         /// Volume name.
@@ -50,6 +62,8 @@ impl MountHelperCommand {
         match self {
             Self::Start { name } => start(&name),
             Self::Stop { name } => stop(&name),
+            Self::StartMap { name } => start_map(&Link::new(&name)?),
+            Self::StopMap { name } => stop_map(&Link::new(&name)?),
             Self::RepairPaths { name, state_dir } => {
                 tokio::task::spawn_blocking(move || repair_paths(&name, state_dir)).await?
             }
@@ -72,12 +86,17 @@ fn load(name: &str) -> anyhow::Result<(Saved, ConnectionArgs)> {
     Ok((saved, connection))
 }
 
-fn start(name: &str) -> anyhow::Result<()> {
-    let (saved, connection) = load(name)?;
+/// Waits for as long as the connection takes, and starts the repair of its paths.
+fn connect_at_boot(
+    name: &str,
+    connection: &ConnectionArgs,
+    target: &Target,
+    tls_key: Option<&str>,
+) -> anyhow::Result<(Host, PathBuf)> {
     let host = connection.host()?;
     let mut logged = String::new();
     let device = loop {
-        let error = match connect(&host, name, &saved.target, saved.tls_key.as_deref()) {
+        let error = match connect(&host, name, target, tls_key) {
             Ok(device) => break device,
             Err(error) => format!("{error:#}"),
         };
@@ -89,7 +108,24 @@ fn start(name: &str) -> anyhow::Result<()> {
     };
     warn_of_missing_paths(&host, name);
     // The owner may be behind a path that is missing.
-    spawn_repairer(&host, name, &connection, true)?;
+    spawn_repairer(&host, name, connection, true)?;
+    Ok((host, device))
+}
+
+fn retry_stop(stop: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    loop {
+        let stopped = stop();
+        if stopped.is_ok() || Instant::now() > deadline {
+            return stopped;
+        }
+        std::thread::sleep(RETRY);
+    }
+}
+
+fn start(name: &str) -> anyhow::Result<()> {
+    let (saved, connection) = load(name)?;
+    let (host, device) = connect_at_boot(name, &connection, &saved.target, saved.tls_key.as_deref())?;
     let kind = filesystem::probe(&device)?;
     let kind = kind.with_context(|| format!("volume {name} has no known file system"))?;
     mount_if_needed(&host, name, &device, &kind, &saved.directory, &saved.options)?;
@@ -99,14 +135,28 @@ fn start(name: &str) -> anyhow::Result<()> {
 fn stop(name: &str) -> anyhow::Result<()> {
     let (saved, connection) = load(name)?;
     let host = connection.host()?;
-    let deadline = Instant::now() + STOP_TIMEOUT;
-    loop {
-        let stopped = unmount_if_mounted(&host, name, &saved.directory).and_then(|()| host.disconnect(name));
-        if stopped.is_ok() || Instant::now() > deadline {
-            return stopped;
-        }
-        std::thread::sleep(RETRY);
-    }
+    retry_stop(|| unmount_if_mounted(&host, name, &saved.directory).and_then(|()| host.disconnect(name)))
+}
+
+fn load_mapping(link: &Link) -> anyhow::Result<SavedMapping> {
+    SavedMapping::load(link)?.with_context(|| {
+        format!(
+            "{} is no persistent mapping; make one with `weft volume map --persistent`",
+            link.key()
+        )
+    })
+}
+
+fn start_map(link: &Link) -> anyhow::Result<()> {
+    let saved = load_mapping(link)?;
+    let connection = kernel(saved.state_dir);
+    let (_, device) = connect_at_boot(link.key(), &connection, &saved.target, saved.tls_key.as_deref())?;
+    link.set(&device)
+}
+
+fn stop_map(link: &Link) -> anyhow::Result<()> {
+    let host = kernel(load_mapping(link)?.state_dir).host()?;
+    retry_stop(|| map::disconnect(&host, link))
 }
 
 /// Starts the process that repairs a volume's paths, unless one runs. It holds the lock of the volume's log file, and
@@ -151,6 +201,7 @@ fn repair_paths(name: &str, state_dir: PathBuf) -> anyhow::Result<()> {
     // A disconnect removes the file.
     while log.metadata()?.nlink() > 0 {
         if Instant::now() >= due {
+            links::remove_outdated();
             let interval = repairer.run(&host, Some(name));
             due = Instant::now() + interval;
         }

@@ -10,7 +10,9 @@ use weft_host::{Host, mounts};
 use weft_proto::nqn::Nqn;
 use weft_state::model::Operation;
 
-use super::{ConnectionArgs, is_mounted_at, mounted_elsewhere, own_nqn, persistent, resolved};
+use super::{
+    ConnectionArgs, Unit, check_not_mapped, is_mounted_at, mounted_elsewhere, own_nqn, persistent, resolved,
+};
 use crate::{Result, Session};
 
 /// `weft volume unmount`
@@ -37,7 +39,9 @@ impl Session {
         } = &args;
         let (host, _lock) = connection.locked_host()?;
         let local = &self.local_name(&host, name, directory).await?;
+        check_not_mapped(local)?;
         let saved = persistent::load(local)?;
+        let own = own_nqn(saved.as_ref().map(|saved| &saved.target))?;
         let connected = host
             .subnqn(local)
             .or_else(|| Some(saved.as_ref()?.target.subnqn.clone()));
@@ -45,14 +49,13 @@ impl Session {
         if was_mounted && *force {
             host.abort(local)?;
         } else if was_mounted && !mounts::is_read_only(directory).unwrap_or(true) {
-            self.check_access(connected.as_ref(), &own_nqn(saved.as_ref())?)
-                .await?;
+            self.check_access(connected.as_ref(), &own).await?;
         }
         if was_mounted {
             mounts::unmount(directory)?;
         }
         match &saved {
-            Some(saved) if saved.directory == resolved(directory)? => persistent::remove(local)?,
+            Some(saved) if saved.directory == resolved(directory)? => Unit::of_mount(local).remove()?,
             // Only a second mount has gone, and the persistent one keeps the volume.
             Some(_) if was_mounted => {
                 self.output.one(&json!({ "volume": name }), |_| {
@@ -64,8 +67,7 @@ impl Session {
             None => {}
         }
         host.disconnect(local)?;
-        self.detach_unmounted(&host, local, name, connected, &own_nqn(saved.as_ref())?)
-            .await?;
+        self.detach_unmounted(&host, local, name, connected, &own).await?;
         self.output.one(&json!({ "volume": name }), |_| {
             format!("volume {name} is not mounted here any more\n")
         });

@@ -1,0 +1,378 @@
+//! `weft volume map` and `weft volume unmap`: a raw block device under a fixed name.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use clap::Args;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use weft_client::{ErrorKind, HostAttachment, Reference};
+use weft_common::state_file;
+use weft_host::links::Link;
+use weft_host::{Host, Target, users};
+use weft_proto::fabrics::TransportType;
+use weft_proto::nqn::Nqn;
+use weft_state::ClusterMap;
+
+use super::{ConnectionArgs, Unit, check_root, connect, helper, own_nqn, resolved, warn_of_missing_paths};
+use crate::values::{TRANSPORTS, one_of};
+use crate::{Result, Session};
+
+/// How long an unmap waits for a device to be closed. udev reads a device for a moment after each writer has closed the device.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The arguments that name a mapping.
+#[derive(Debug, Args)]
+pub(crate) struct MappingArgs {
+    /// Volume name, or VOLUME@SNAPSHOT, which is read-only.
+    name: String,
+    /// The device's name in /dev/weft. Default: NAME.
+    #[arg(long = "as", value_name = "DEVICE")]
+    device_name: Option<String>,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+/// `weft volume map`
+#[derive(Debug, Args)]
+pub(crate) struct MapArgs {
+    #[command(flatten)]
+    mapping: MappingArgs,
+    /// Map the volume even if other hosts are attached, as for a live migration. Those hosts keep their access.
+    #[arg(long)]
+    shared: bool,
+    /// First unmap another volume that has this device name, and this volume under another name, unless their devices are open.
+    #[arg(long)]
+    replace: bool,
+    /// Map the volume again at each boot, until `weft volume unmap`. Needs systemd and the kernel's NVMe/TCP host.
+    #[arg(long)]
+    persistent: bool,
+    /// The most I/O queues on each path. Each queue is a connection to a node.
+    #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=128))]
+    queues: u16,
+    /// The transport to the nodes. rdma needs the kernel's NVMe host and rdma-core. Default: the transport that the
+    /// volume is already mapped with, otherwise tcp.
+    #[arg(long, value_parser = one_of(TRANSPORTS))]
+    transport: Option<TransportType>,
+}
+
+/// `weft volume unmap`
+#[derive(Debug, Args)]
+pub(crate) struct UnmapArgs {
+    #[command(flatten)]
+    mapping: MappingArgs,
+    /// Fail the device's I/O first, to free a program that waits for a volume that was deleted or cannot be reached. What was
+    /// not synced is lost.
+    #[arg(long)]
+    force: bool,
+}
+
+/// The connection of a persistent mapping. A stored format: new fields need defaults.
+#[derive(Serialize, Deserialize)]
+pub(super) struct SavedMapping {
+    pub(super) state_dir: PathBuf,
+    pub(super) target: Target,
+    pub(super) tls_key: Option<String>,
+}
+
+impl SavedMapping {
+    pub(super) fn load(link: &Link) -> anyhow::Result<Option<Self>> {
+        state_file::read(&Unit::of_mapping(link).file())
+    }
+
+    fn install(&self, link: &Link) -> anyhow::Result<()> {
+        let unit = Unit::of_mapping(link);
+        let text = unit.text(&std::env::current_exe()?, self.tls_key.is_some(), "")?;
+        unit.install(self, &text)?;
+        unit.start()
+    }
+}
+
+impl MappingArgs {
+    /// Returns the link, and the lock that keeps other commands away from the link.
+    fn locked_link(&self) -> anyhow::Result<(Link, std::fs::File)> {
+        check_root("mappings")?;
+        let link = Link::new(self.device_name.as_ref().unwrap_or(&self.name))?;
+        let lock = link.lock()?;
+        ensure!(
+            link.device().is_none_or(|device| self
+                .connection
+                .host()
+                .is_ok_and(|host| host.device(link.key()) == Some(device))),
+            "{} was mapped with another --state-dir; give that directory",
+            link.key()
+        );
+        Ok((link, lock))
+    }
+}
+
+/// A volume or a snapshot in the cluster.
+struct Subsystem<'a> {
+    /// `VOLUME` or `VOLUME@SNAPSHOT`.
+    name: String,
+    subnqn: Nqn,
+    size_bytes: u64,
+    hosts: &'a std::collections::BTreeSet<Nqn>,
+}
+
+fn subsystems(map: &ClusterMap) -> impl Iterator<Item = Subsystem<'_>> {
+    let volumes = map.existing_volumes().map(|volume| Subsystem {
+        name: volume.name.clone(),
+        subnqn: volume.subnqn.clone(),
+        size_bytes: volume.size_bytes,
+        hosts: &volume.allowed_hosts,
+    });
+    let snapshots = map.snapshots().filter_map(|(volume, _, snapshot)| {
+        Some(Subsystem {
+            name: format!("{}@{}", volume.name, snapshot.name),
+            subnqn: snapshot.subnqn(map.cluster.as_ref()?.id),
+            size_bytes: snapshot.size_bytes,
+            hosts: &snapshot.allowed_hosts,
+        })
+    });
+    volumes.chain(snapshots)
+}
+
+fn subsystem_named<'a>(map: &'a ClusterMap, name: &str) -> weft_client::Result<Subsystem<'a>> {
+    let (volume, snapshot) = Reference::parse(name)?.resolve(map)?;
+    let subnqn = match snapshot.zip(map.cluster.as_ref()) {
+        Some((id, cluster)) => volume.services.snapshots[&id].subnqn(cluster.id),
+        None => volume.subnqn.clone(),
+    };
+    let found = subsystems(map).find(|found| found.subnqn == subnqn);
+    found.ok_or_else(|| weft_client::Error::refused(format!("{name} is being deleted")))
+}
+
+fn check_closed(link: &Link, device: &Path) -> anyhow::Result<()> {
+    let deadline = Instant::now() + CLOSE_TIMEOUT;
+    while let Some(user) = users::find(device) {
+        ensure!(
+            Instant::now() < deadline,
+            "{} is in use by {user}; close the device first",
+            link.key()
+        );
+        std::thread::sleep(CLOSE_POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// Removes a link and its device, unless the device is open.
+pub(super) fn disconnect(host: &Host, link: &Link) -> anyhow::Result<()> {
+    if let Some(device) = host.device(link.key()) {
+        check_closed(link, &device)?;
+        link.remove()?;
+        // A program may have opened the device just before the link was removed.
+        check_closed(link, &device).or_else(|error| link.set(&device).and(Err(error)))?;
+    }
+    link.remove()?;
+    host.disconnect(link.key())
+}
+
+/// Returns the subsystem that `link` has, or will have at the next boot.
+fn subnqn_of(host: &Host, link: &Link) -> anyhow::Result<Option<Nqn>> {
+    let saved = SavedMapping::load(link)?.map(|saved| saved.target.subnqn);
+    Ok(saved.or_else(|| host.subnqn(link.key())))
+}
+
+impl Session {
+    pub(crate) async fn map_volume(&self, mut args: MapArgs) -> Result<()> {
+        let (link, _lock) = args.mapping.locked_link()?;
+        let saved = SavedMapping::load(&link)?;
+        let is_persistent = args.persistent || saved.is_some();
+        if is_persistent {
+            Unit::of_mapping(&link).check()?;
+            args.mapping.connection.require_kernel(link.key())?;
+        }
+        let MappingArgs { name, connection, .. } = &args.mapping;
+        let host = connection.host()?;
+        let map = self.client.map().await?;
+        let wanted = subsystem_named(&map, name)?;
+        self.clear_conflicts(&host, &link, &wanted, args.replace).await?;
+        let _volume_lock = weft_host::lock_subsystem(&wanted.subnqn)?;
+        host.check_no_other_user(link.key(), &wanted.subnqn)?;
+
+        let saved = saved.map(|saved| saved.target);
+        let own = own_nqn(saved.as_ref())?;
+        let former = host.transport(link.key()).or(saved.map(|saved| saved.transport));
+        let transport = args.transport.or(former).unwrap_or_default();
+        let was_mapped = host.device(link.key()).is_some();
+        let attached = self
+            .attach_for_mapping(name, &own, transport, args.shared)
+            .await?;
+        let connected: Result<_> = async {
+            let (mut target, tls_key) = self.target(attached.over(transport), transport).await?;
+            if target.subnqn != wanted.subnqn {
+                return Err(anyhow!("{name} was replaced meanwhile; repeat the command").into());
+            }
+            target.io_queues = Some(args.queues);
+            target.is_read_only = name.contains('@');
+            let device = connect(&host, link.key(), &target, tls_key.as_deref())?;
+            link.set(&device)?;
+            Ok((device, target, tls_key))
+        }
+        .await;
+        if connected.is_err()
+            && !was_mapped
+            && disconnect(&host, &link).is_ok()
+            && !wanted.hosts.contains(&own)
+        {
+            let _ = self.detach_subsystem(&wanted.subnqn, &own).await;
+        }
+        let (device, target, tls_key) = connected?;
+        let missing = warn_of_missing_paths(&host, link.key());
+        // Repeating the command updates the addresses and secrets of a persistent mapping.
+        let installed = is_persistent.then(|| {
+            let state_dir = resolved(&connection.state_dir)?;
+            SavedMapping {
+                state_dir,
+                target,
+                tls_key,
+            }
+            .install(&link)
+        });
+        helper::spawn_repairer(&host, link.key(), connection, false)?;
+        installed
+            .transpose()
+            .context("the volume is mapped, but may not be after a reboot")?;
+        let size_bytes = host.grow(link.key(), wanted.size_bytes)?;
+
+        let result = json!({
+            "volume": name, "host": own, "path": link.key(), "device": device, "size_bytes": size_bytes,
+            "persistent": is_persistent, "missing_paths": missing,
+        });
+        self.output.one(&result, |_| {
+            let mut text = format!("{name} is mapped as {} ({})\n", link.key(), device.display());
+            if is_persistent {
+                text += &format!("{} maps it at each boot\n", Unit::of_mapping(&link).name());
+            }
+            text
+        });
+        Ok(())
+    }
+
+    /// Refuses if `link` has another subsystem, or `wanted` has another name on this machine. With `may_replace` it unmaps those
+    /// instead, unless they are persistent.
+    async fn clear_conflicts(
+        &self,
+        host: &Host,
+        link: &Link,
+        wanted: &Subsystem<'_>,
+        may_replace: bool,
+    ) -> Result<()> {
+        let check = |other: &Link, problem: String| {
+            if SavedMapping::load(other)?.is_some() || !may_replace && host.device(other.key()).is_some() {
+                bail!(
+                    "{problem}; run `weft volume unmap {}` first, or choose the name with --as",
+                    other.name()
+                );
+            }
+            Ok(())
+        };
+        if subnqn_of(host, link)?.is_some_and(|subnqn| subnqn != wanted.subnqn) {
+            check(link, format!("{} belongs to another volume", link.key()))?;
+            self.remove_mapping(host, link).await?;
+        }
+        if let Some(key) = host.name_of(&wanted.subnqn).filter(|key| key != link.key()) {
+            let mounted = || {
+                anyhow!(
+                    "this machine has connected {} for a mount; unmount it first",
+                    wanted.name
+                )
+            };
+            let other = Link::of_key(&key).ok_or_else(mounted)?;
+            check(&other, format!("{} is mapped as {key}", wanted.name))?;
+            self.remove_mapping(host, &other).await?;
+        }
+        Ok(())
+    }
+
+    async fn attach_for_mapping(
+        &self,
+        name: &str,
+        own: &Nqn,
+        transport: TransportType,
+        is_shared: bool,
+    ) -> Result<HostAttachment> {
+        let Reference { volume, snapshot } = Reference::parse(name)?;
+        self.client.check_transport(volume, own, transport).await?;
+        Ok(match snapshot {
+            Some(snapshot) => self.client.attach_snapshot(volume, snapshot, own).await?,
+            None if is_shared => self.client.attach_host(volume, own).await?,
+            None => self.client.attach_sole_host(volume, own).await?,
+        })
+    }
+
+    /// Revokes the access of `own` to a subsystem, whatever name the subsystem has by now.
+    async fn detach_subsystem(&self, subnqn: &Nqn, own: &Nqn) -> weft_client::Result<()> {
+        let map = self.client.map().await?;
+        let Some(found) = subsystems(&map).find(|found| found.subnqn == *subnqn && found.hosts.contains(own))
+        else {
+            return Ok(());
+        };
+        let detached = match found.name.split_once('@') {
+            Some((volume, snapshot)) => self.client.detach_snapshot(volume, snapshot, own.as_str()).await,
+            None => self.client.detach_host(&found.name, own).await,
+        };
+        match detached {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Removes a mapping with its unit, and detaches this machine. Returns `false` if there was no such mapping.
+    async fn remove_mapping(&self, host: &Host, link: &Link) -> Result<bool> {
+        let Some(subnqn) = subnqn_of(host, link)? else {
+            link.remove()?;
+            return Ok(false);
+        };
+        let _volume_lock = weft_host::lock_subsystem(&subnqn)?;
+        let saved = SavedMapping::load(link)?.map(|saved| saved.target);
+        disconnect(host, link)?;
+        if saved.is_some() {
+            Unit::of_mapping(link).remove()?;
+            // The unit may have connected the volume before it was stopped.
+            disconnect(host, link)?;
+        }
+        self.detach_subsystem(&subnqn, &own_nqn(saved.as_ref())?).await?;
+        Ok(true)
+    }
+
+    pub(crate) async fn unmap_volume(&self, args: UnmapArgs) -> Result<()> {
+        let (link, _lock) = args.mapping.locked_link()?;
+        let MappingArgs { name, connection, .. } = &args.mapping;
+        let host = connection.host()?;
+        if args.force {
+            host.abort(link.key())?;
+        }
+        let was_mapped = self.remove_mapping(&host, &link).await?;
+        if !was_mapped {
+            self.detach_unmapped(&host, &link, name).await?;
+        }
+        let result = json!({ "volume": name, "path": link.key(), "was_mapped": was_mapped });
+        let verb = if was_mapped {
+            "is unmapped"
+        } else {
+            "was not mapped"
+        };
+        self.output.one(&result, |_| format!("{} {verb}\n", link.key()));
+        Ok(())
+    }
+
+    /// Revokes the access that a reboot, or an unmap that could not reach the cluster, has left.
+    async fn detach_unmapped(&self, host: &Host, link: &Link, name: &str) -> Result<()> {
+        let map = self.client.map().await?;
+        let found = subsystem_named(&map, name)?;
+        let _volume_lock = weft_host::lock_subsystem(&found.subnqn)?;
+        if let Some(key) = host.name_of(&found.subnqn) {
+            let advice = Link::of_key(&key)
+                .map_or("is mounted; run `weft volume unmount`".to_owned(), |other| {
+                    format!("is mapped as {key}; add --as {}", other.name())
+                });
+            return Err(anyhow!("{name} {advice}").into());
+        }
+        host.check_no_other_user(link.key(), &found.subnqn)?;
+        Ok(self.detach_subsystem(&found.subnqn, &own_nqn(None)?).await?)
+    }
+}
