@@ -12,6 +12,7 @@ use crate::proto::controller_server::Controller;
 use crate::proto::group_controller_server::GroupController;
 use crate::proto::identity_server::Identity;
 use crate::proto::node_server::Node;
+use crate::proto::snapshot_metadata_server::SnapshotMetadata;
 use crate::proto::*;
 use crate::request::Reply;
 
@@ -85,11 +86,13 @@ impl Drop for Call {
 
 /// Implements a service for [`Observed`]. Each method lists the fields of its request that are logged.
 macro_rules! observe {
-    ($service:ident: $(
+    ($service:ident $(with $($stream:ident),*)?: $(
         $name:literal $effect:ident $method:ident($request:ty $(, $field:ident)*) -> $reply:ty;
     )*) => {
         #[tonic::async_trait]
         impl<S: $service> $service for Observed<S> {
+            $($(type $stream = S::$stream;)*)?
+
             $(async fn $method(&self, request: Request<$request>) -> Reply<$reply> {
                 let objects = [$((stringify!($field), request.get_ref().$field.as_str())),*];
                 let call = Call::start($name, Effect::$effect, &objects);
@@ -134,6 +137,13 @@ observe! { GroupController:
         delete_volume_group_snapshot(GroupSnapshotRequest, group_snapshot_id) -> Empty;
     "GetVolumeGroupSnapshot" Reads
         get_volume_group_snapshot(GroupSnapshotRequest, group_snapshot_id) -> GroupSnapshotResponse;
+}
+
+observe! { SnapshotMetadata with GetMetadataAllocatedStream, GetMetadataDeltaStream:
+    "GetMetadataAllocated" Reads
+        get_metadata_allocated(AllocatedBlocksRequest, snapshot_id) -> S::GetMetadataAllocatedStream;
+    "GetMetadataDelta" Reads
+        get_metadata_delta(ChangedBlocksRequest, base_snapshot_id, target_snapshot_id) -> S::GetMetadataDeltaStream;
 }
 
 observe! { Node:

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use tonic::{Code, Request, Response, Status};
-use weft_client::Client;
+use weft_client::{Client, Limit};
 use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
 use weft_proto::units::MIB;
@@ -287,7 +287,11 @@ impl Controller for ControllerService {
             self.client
                 .resize_volume(id, size)
                 .await
-                .map_err(status_with(Code::OutOfRange))?;
+                .map_err(|error| match error.limit() {
+                    // The resizer takes this code for final, and retries the other codes.
+                    Some(Limit::Size) => status_with(Code::OutOfRange)(error),
+                    Some(Limit::Room) | None => status(error),
+                })?;
         }
         // A raw device needs the node too, because a loop device does not follow by itself.
         Ok(Response::new(ControllerExpandResponse {

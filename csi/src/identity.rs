@@ -19,6 +19,7 @@ use crate::request::Reply;
 
 const CONTROLLER_SERVICE: i32 = 1;
 const GROUP_CONTROLLER_SERVICE: i32 = 3;
+const SNAPSHOT_METADATA_SERVICE: i32 = 4;
 const ONLINE_EXPANSION: i32 = 1;
 
 /// Time for the cluster to reply to a probe: an election, and less than the timeout of the chart's probes.
@@ -105,6 +106,7 @@ impl Identity for IdentityService {
                 service(CONTROLLER_SERVICE),
                 expansion,
                 service(GROUP_CONTROLLER_SERVICE),
+                service(SNAPSHOT_METADATA_SERVICE),
             ],
         }))
     }

@@ -4,6 +4,7 @@
 //! needs no credential: it gets a volume's addresses from the controller, and connects with [`weft_host`].
 
 mod calls;
+mod changed_blocks;
 mod controller;
 mod deletion;
 mod groups;
@@ -40,6 +41,7 @@ use proto::controller_server::ControllerServer;
 use proto::group_controller_server::GroupControllerServer;
 use proto::identity_server::IdentityServer;
 use proto::node_server::NodeServer;
+use proto::snapshot_metadata_server::SnapshotMetadataServer;
 
 /// The services of one process. The identity service is always there.
 pub struct Driver {
@@ -109,6 +111,10 @@ impl Driver {
             client,
             busy: busy.clone(),
         });
+        let changed_blocks = self
+            .controller
+            .clone()
+            .map(|client| changed_blocks::ChangedBlocksService { client });
         let server = tonic::transport::Server::builder()
             .add_service(IdentityServer::new(Observed(identity)))
             .add_optional_service(
@@ -118,6 +124,7 @@ impl Driver {
                     .map(ControllerServer::new),
             )
             .add_optional_service(groups.map(Observed).map(GroupControllerServer::new))
+            .add_optional_service(changed_blocks.map(Observed).map(SnapshotMetadataServer::new))
             .add_optional_service(node.map(Observed).map(NodeServer::new))
             .serve_with_incoming_shutdown(UnixListenerStream::new(listener), stop);
         tokio::select! {

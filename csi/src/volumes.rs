@@ -1,7 +1,7 @@
 //! Creating, changing and listing volumes.
 
 use tonic::{Code, Status};
-use weft_client::{Client, ErrorKind, ProtectionInfo, VolumeDetails, VolumeSpec, VolumeState};
+use weft_client::{Client, ErrorKind, Limit, ProtectionInfo, VolumeDetails, VolumeSpec, VolumeState};
 use weft_host::{filesystem, format};
 use weft_state::map::Volume;
 use weft_state::model::Operation;
@@ -87,6 +87,21 @@ async fn check_source_type(client: &Client, usages: &[Usage], source: &str) -> R
     Ok(())
 }
 
+/// The provisioner waits for minutes after `InvalidArgument`, so that code is only for requests that can never succeed.
+fn creation_status(error: weft_client::Error, exists: bool) -> Status {
+    let refused = match error.limit() {
+        _ if exists => Code::AlreadyExists,
+        Some(Limit::Room) => Code::ResourceExhausted,
+        Some(Limit::Size) => Code::OutOfRange,
+        None => Code::FailedPrecondition,
+    };
+    match status_with(refused)(error) {
+        // The pool is missing. The specification keeps `NotFound` for the source, which the caller has found already.
+        missing if missing.code() == Code::NotFound => Status::failed_precondition(missing.message()),
+        other => other,
+    }
+}
+
 pub(crate) async fn create(
     client: &Client,
     name: &str,
@@ -135,7 +150,11 @@ pub(crate) async fn create(
             client
                 .clone_spec(volume, snapshot, name)
                 .await
-                .map_err(status_with(Code::AlreadyExists))?
+                .map_err(status_with(if existing.is_some() {
+                    Code::AlreadyExists
+                } else {
+                    Code::FailedPrecondition
+                }))?
         }
         None if *requested.0.start() == 0 => {
             VolumeSpec::new(name, DEFAULT_BYTES.min(*sizes.0.end() >> 20 << 20))
@@ -183,16 +202,7 @@ pub(crate) async fn create(
         // The snapshot was taken only for the refused clone. If this fails, `collect_garbage` deletes it later.
         let _ = client.delete_snapshot(volume, snapshot, false).await;
     }
-    ensured.map_err(|error| match (existing, status(error)) {
-        (Some(_), refused) if refused.code() == Code::FailedPrecondition => {
-            Status::already_exists(refused.message())
-        }
-        // The pool is missing, or does not fit the erasure code.
-        (_, refused) if matches!(refused.code(), Code::FailedPrecondition | Code::NotFound) => {
-            invalid(refused.message())
-        }
-        (_, other) => other,
-    })?;
+    ensured.map_err(|error| creation_status(error, existing.is_some()))?;
     change(client, name, &parameters).await.map_err(|error| {
         let cause = error.message();
         let message = format!("volume {name} exists, but may lack its limits; repeat the request: {cause}");

@@ -30,6 +30,17 @@ pub struct Error {
     message: String,
     hint: Option<String>,
     is_denial: bool,
+    limit: Option<Limit>,
+}
+
+/// The limit that a refused request has met.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Limit {
+    /// The pool lacks space or failure domains, so the same request may succeed later.
+    Room,
+    /// No volume can have the requested size.
+    Size,
 }
 
 impl Error {
@@ -57,6 +68,18 @@ impl Error {
         self.is_denial
     }
 
+    /// Returns the limit that the request has met.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn limit(&self) -> Option<Limit> {
+        self.limit
+    }
+
+    pub(crate) fn at_limit(mut self, limit: Limit) -> Self {
+        self.limit = Some(limit);
+        self
+    }
+
     /// Creates an error. Control characters in `message` are escaped.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self {
@@ -65,6 +88,7 @@ impl Error {
             message: escape(&message.into()),
             hint: None,
             is_denial: false,
+            limit: None,
         }
     }
 

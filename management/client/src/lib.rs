@@ -107,6 +107,8 @@ pub use doctor::{Diagnosis, DoctorOptions, Finding, Verdict};
 pub use drain::{DrainProgress, Target};
 pub use drive::{AddedDrive, DriveDetails, DriveFlag, DriveSource, DriveSpec, DriveStatus, DriveSummary};
 pub use erase::{Erasure, RemovedDrive};
+#[doc(hidden)]
+pub use error::Limit;
 pub use error::{Error, ErrorKind, Result};
 pub use events::{EventPage, EventQuery};
 pub use existing::EnsuredVolume;

@@ -8,10 +8,25 @@ use weft_state::model::Operation;
 use weft_state::rule::EXPOSED_SERVERS_MAX;
 use weft_state::{ClusterMap, Feature};
 
-use crate::{Error, format_bytes, format_count, format_names, view};
+use crate::{Error, Limit, format_bytes, format_count, format_names, view};
 
 /// Converts a refusal into an error, taking names from `map`.
 pub(crate) fn to_error(refusal: &Refusal, map: &ClusterMap) -> Error {
+    let error = describe(refusal, map);
+    match refusal {
+        Refusal::NoSpace { .. } | Refusal::WouldNotFit { .. } | Refusal::TooFewDomains { .. } => {
+            error.at_limit(Limit::Room)
+        }
+        // Released clients could not decode a variant for this refusal.
+        Refusal::Conflict(reason) if reason.starts_with("pool ") && reason.contains(" is full: ") => {
+            error.at_limit(Limit::Room)
+        }
+        Refusal::VolumeTooLarge { .. } => error.at_limit(Limit::Size),
+        _ => error,
+    }
+}
+
+fn describe(refusal: &Refusal, map: &ClusterMap) -> Error {
     match refusal {
         Refusal::NodeIsDown(node) => Error::refused(format!("node {} is down", view::node_name(map, *node))),
         Refusal::NodeInUse {
@@ -120,7 +135,7 @@ fn how_to_empty(noun: &str, name: &str, works: bool) -> String {
 /// Explains that a volume's `geometry` needs more failure domains than the `domains` that have drives, and
 /// suggests an erasure code that fits.
 pub(crate) fn too_few_domains(map: &ClusterMap, pool: &Pool, geometry: Geometry, domains: u32) -> Error {
-    let error = domain_shortage(map, pool, geometry, domains);
+    let error = domain_shortage(map, pool, geometry, domains).at_limit(Limit::Room);
     let mut hint = "add some".to_owned();
     if let Some(suggestion) = fitting_geometry(map, pool, domains as usize) {
         hint += &format!(", or say --ec {suggestion}");

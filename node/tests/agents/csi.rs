@@ -1,5 +1,6 @@
 //! `weft csi` on real agents, called as Kubernetes calls it.
 
+mod changed_blocks;
 mod deletion;
 mod filesystems;
 mod groups;
@@ -333,18 +334,21 @@ fn the_controller_repeats_calls_and_lets_snapshots_and_clones_outlive_their_sour
         );
         assert_eq!(create(new_volume("v", 16, "")).await, Code::AlreadyExists);
         assert_eq!(create(new_volume("x", 8, "v@none")).await, Code::NotFound);
-        for wrong in [
-            ("ec", "4+2"),
-            ("ec", "2+0"),
-            ("pool", "none"),
-            ("maxIops", "1"),
-            ("replicas", "3"),
+        assert_eq!(create(new_volume("x", 1 << 40, "")).await, Code::OutOfRange);
+        // Only what can never succeed is invalid. The provisioner soon repeats the other requests.
+        for (wrong, expected) in [
+            (("ec", "4+2"), Code::ResourceExhausted),
+            (("pool", "none"), Code::FailedPrecondition),
+            (("encrypt", "true"), Code::FailedPrecondition),
+            (("ec", "2+0"), Code::InvalidArgument),
+            (("maxIops", "1"), Code::InvalidArgument),
+            (("replicas", "3"), Code::InvalidArgument),
         ] {
             let request = CreateVolumeRequest {
                 parameters: map(&[wrong]),
                 ..new_volume("x", 8, "")
             };
-            assert_eq!(create(request).await, Code::InvalidArgument, "{wrong:?}");
+            assert_eq!(create(request).await, expected, "{wrong:?}");
         }
 
         let (single, shared) = (

@@ -99,3 +99,36 @@ fn automatic_snapshots_go_with_their_claim() {
             .unwrap();
     });
 }
+
+#[test]
+fn a_claim_in_a_full_pool_is_exhausted_and_not_invalid() {
+    let folder = folder();
+    let agents = common::cluster(folder.path(), 3, 512);
+    let subnqn = common::volume_with(&agents, "data", "8MiB", "2+1");
+    on_host(async {
+        let device = common::connect(&agents, &subnqn).await;
+        for chunk in 0..32 {
+            common::write_chunk(&device, chunk, 1).await.unwrap();
+        }
+        common::run(&agents, "pool set default --quota 1MiB");
+        let is_full = |agents: &weft_node::local_cluster::Agents| {
+            let pools = &common::run(agents, "status")["pools"];
+            pools[0]["stored_bytes"].as_u64() >= Some(1 << 20)
+                && agents
+                    .weft_ok(&[
+                        "volume",
+                        "create",
+                        &format!("p{}", rand::random::<u32>()),
+                        "--size",
+                        "1MiB",
+                    ])
+                    .is_err()
+        };
+        agents.wait_until("the pool is full", is_full).unwrap();
+        let driver = Driver::start(&agents, folder.path(), "one");
+        let create = async || super::code(driver.controller().create_volume(new_volume("v", 8, "")).await);
+        assert_eq!(create().await, Code::ResourceExhausted);
+        common::run(&agents, "pool set default --quota 1GiB");
+        assert_eq!(create().await, Code::Ok);
+    });
+}
