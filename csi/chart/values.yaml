@@ -67,6 +67,8 @@ driver:
   snapshots: false
   # Also needs the VolumeGroupSnapshot definitions, and the feature gate CSIVolumeGroupSnapshot in that controller.
   groupSnapshots: false
+  # Changed-block tracking for backup tools. Also needs the definition of SnapshotMetadataService, at v1beta1.
+  snapshotMetadata: false
   # Ports for Prometheus metrics, or 0 for none. The node pods use the network of their node.
   metrics:
     controllerPort: 0
@@ -80,7 +82,10 @@ sidecars:
   provisioner: csi-provisioner:v6.1.1
   attacher: csi-attacher:v4.10.0
   resizer: csi-resizer:v2.1.0
-  snapshotter: csi-snapshotter:v8.3.0
+  # Empty for the release that fits the cluster's VolumeGroupSnapshot API: v8.3.0, v8.5.0, or else v8.6.0. With another
+  # release than the cluster's snapshot controller, a group snapshot may get no members.
+  snapshotter: ""
+  snapshotMetadata: csi-snapshot-metadata:v1.1.0
   registrar: csi-node-driver-registrar:v2.15.0
 
 # By name. The manual lists the parameters.
@@ -89,6 +94,13 @@ storageClasses:
     default: false
     reclaimPolicy: Delete
     parameters: {}
+    # Also mountOptions, by default [discard], and volumeBindingMode, by default Immediate.
 
-# By name, each with its parameters, such as gold: {parameters: {maxIops: 20000}}. Needs Kubernetes 1.34.
+kubevirt:
+  # A StorageProfile for each of storageClasses, which tells KubeVirt's importer to use shared block volumes and Weft's
+  # clones. Needs the importer's definitions.
+  storageProfiles: false
+
+# By name, each with its parameters, such as gold: {parameters: {maxIops: 20000}}. Needs Kubernetes 1.34. A limit that a
+# class leaves out is lifted when a claim gets that class.
 volumeAttributesClasses: {}

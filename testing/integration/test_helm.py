@@ -40,7 +40,8 @@ def test_the_chart_is_installed_upgraded_and_removed(kubernetes, tmp_path):
     parameters = json.loads(kubectl("get", "storageclass", "fast", "-o", "json"))["parameters"]
     assert parameters == {"ec": "2+1", "encrypt": "true", "maxIops": "2000000"}
     gold = json.loads(kubectl("get", "volumeattributesclasses.v1.storage.k8s.io", "gold", "-o", "json"))
-    assert (gold["driverName"], gold["parameters"]) == ("csi.weft.io", {"maxIops": "2000000"})
+    limits = {"maxIops": "2000000", "maxBandwidth": "off", "burstMs": "100", "weight": "100"}
+    assert (gold["driverName"], gold["parameters"]) == ("csi.weft.io", limits)
     # Older sidecars know only v1beta1. With an explicit feature gate, newer ones would need Kubernetes 1.34.
     for name, major in [("provisioner", 6), ("resizer", 2)]:
         sidecar = containers("deployment", "weft-controller")[name]
@@ -113,7 +114,10 @@ def test_values_that_cannot_work_are_refused():
         ("agent.config.control_listen=0.0.0.0:7421", "needs port 7420"),
         ("agent.config.rack=a,agent.rackLabel=b", "set either"),
         ("driver.groupSnapshots=true", "needs driver.snapshots"),
-        ("storageClasses.weft.reclaimpolicy=Retain", "write reclaimPolicy"),
+        ("storageClasses.weft.reclaimpolicy=Retain", "reclaimpolicy' not allowed"),
+        ("storageClasses.weft.volumeBindingMode=Later", "WaitForFirstConsumer"),
+        ("driver.snapshot=true", "snapshot' not allowed"),
+        ("driver.snapshotMetadata=true", "needs driver.snapshots"),
     ]:
         assert remedy in run("helm", "template", CHART, *IMAGES, "--set", values, check=False).stderr
 
@@ -136,3 +140,74 @@ def test_group_snapshots_have_their_feature_gate_class_and_rights():
         values = f"driver.snapshots=true,driver.groupSnapshots={json.dumps(is_on)}"
         rendered = run("helm", "template", CHART, *IMAGES, "--set", values).stdout
         assert [part in rendered for part in parts] == [is_on] * len(parts)
+
+
+def test_the_snapshotter_and_its_class_follow_the_clusters_group_snapshot_api():
+    def render(served, values=""):
+        options = [f"--api-versions=groupsnapshot.storage.k8s.io/{version}" for version in served]
+        values = f"driver.snapshots=true,driver.groupSnapshots=true{values}"
+        return run("helm", "template", CHART, *IMAGES, *options, "--set", values).stdout
+
+    for served, values, release, api in [
+        ([], "", "v8.6.0", "v1"),
+        (["v1beta1"], "", "v8.3.0", "v1beta1"),
+        (["v1beta1", "v1beta2"], "", "v8.5.0", "v1beta2"),
+        (["v1", "v1beta1", "v1beta2"], "", "v8.6.0", "v1"),
+        (["v1", "v1beta2"], ",sidecars.snapshotter=csi-snapshotter:v8.4.0", "v8.4.0", "v1beta2"),
+    ]:
+        rendered = render(served, values)
+        assert f"csi-snapshotter:{release}" in rendered and f"groupsnapshot.storage.k8s.io/{api}\n" in rendered
+    assert "CSIVolumeGroupSnapshot=false" in render([], ",driver.groupSnapshots=false")
+
+
+def define(kubernetes, group, kind, version):
+    """Add a cluster-wide kind that takes any contents."""
+    plural = kind.lower() + ("es" if kind.endswith("s") else "s")
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    definition = {
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": f"{plural}.{group}", "annotations": {"api-approved.kubernetes.io": "unapproved"}},
+        "spec": {
+            "group": group,
+            "scope": "Cluster",
+            "names": {"kind": kind, "plural": plural},
+            "versions": [{"name": version, "served": True, "storage": True, "schema": schema}],
+        },
+    }
+    run("kubectl", "create", "-f", "-", input=json.dumps(definition), env=kubernetes)
+    run("kubectl", "wait", "--for=condition=Established", f"crd/{plural}.{group}", env=kubernetes)
+
+
+def test_an_upgrade_keeps_the_certificate_and_what_kubernetes_cannot_change(kubernetes):
+    def get(kind, name):
+        return json.loads(run("kubectl", "get", kind, name, "-o", "json", env=kubernetes).stdout)
+
+    def helm(command, values):
+        return run("helm", command, "weft", CHART, *IMAGES, "--create-namespace", "--set", values, env=kubernetes)
+
+    define(kubernetes, "snapshot.storage.k8s.io", "VolumeSnapshotClass", "v1")
+    define(kubernetes, "cbt.storage.k8s.io", "SnapshotMetadataService", "v1beta1")
+    define(kubernetes, "cdi.kubevirt.io", "StorageProfile", "v1beta1")
+    values = "driver.snapshots=true,driver.snapshotMetadata=true,kubevirt.storageProfiles=true"
+    values += ",storageClasses.late.volumeBindingMode=WaitForFirstConsumer"
+    helm("install", values)
+    assert get("storageclass", "late")["volumeBindingMode"] == "WaitForFirstConsumer"
+    preferred = get("storageprofile", "late")["spec"]["claimPropertySets"][0]
+    assert preferred == {"accessModes": ["ReadWriteMany"], "volumeMode": "Block"}
+    service = get("snapshotmetadataservice", "csi.weft.io")["spec"]
+    assert service["address"] == "weft-snapshot-metadata.weft.svc:6443"
+    assert service["caCert"] == get("secret", "weft-snapshot-metadata")["data"]["ca.crt"]
+    assert run("kubectl", "auth", "can-i", "--as", CONTROLLER, "create", "tokenreviews", env=kubernetes)
+
+    # As an earlier chart has made it.
+    owner = {"meta.helm.sh/release-name": "weft", "meta.helm.sh/release-namespace": "weft"}
+    metadata = {"name": "gold", "labels": {"app.kubernetes.io/managed-by": "Helm"}, "annotations": owner}
+    gold = {"apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttributesClass", "metadata": metadata}
+    gold |= {"driverName": "csi.weft.io", "parameters": {"maxIops": "500"}}
+    run("kubectl", "create", "-f", "-", input=json.dumps(gold), env=kubernetes)
+    values += ",volumeAttributesClasses.gold.parameters.maxIops=500"
+    notes = helm("upgrade", values + ",storageClasses.weft.volumeBindingMode=WaitForFirstConsumer").stdout
+    assert "weft keeps the volumeBindingMode Immediate" in notes and "gold does not lift" in notes
+    assert get("volumeattributesclass", "gold")["parameters"] == {"maxIops": "500"}
+    assert get("snapshotmetadataservice", "csi.weft.io")["spec"] == service

@@ -10,7 +10,9 @@ app.kubernetes.io/component: {{ last . }}
 
 {{- define "weft.sidecar" -}}
 {{- $sidecars := (first .).Values.sidecars -}}
-{{ printf "%s/%s" (required "set sidecars.repository to where the CSI sidecar images are" $sidecars.repository) (get $sidecars (last .)) | quote }}
+{{- $images := dict "snapshotter" (include "weft.snapshotter" (first .) | fromJson).image -}}
+{{- $images = merge $images $sidecars (dict "snapshotMetadata" "csi-snapshot-metadata:v1.1.0") -}}
+{{ printf "%s/%s" (required "set sidecars.repository to where the CSI sidecar images are" $sidecars.repository) (get $images (last .)) | quote }}
 {{- end }}
 
 {{- define "weft.cluster" -}}
@@ -53,4 +55,17 @@ timeoutSeconds: 10
 
 {{- define "weft.nobody" -}}
 {runAsNonRoot: true, runAsUser: 65534, runAsGroup: 65534, fsGroup: 65534, seccompProfile: {type: RuntimeDefault}}
+{{- end }}
+
+{{- /* The snapshotter's image and the version of the group snapshot API that this image uses, as JSON. */}}
+{{- define "weft.snapshotter" -}}
+{{- $served := "" }}
+{{- range list "v1beta1" "v1beta2" "v1" }}
+{{- if $.Capabilities.APIVersions.Has (printf "groupsnapshot.storage.k8s.io/%s" .) }}{{ $served = . }}{{ end }}
+{{- end }}
+{{- $fitting := get (dict "v1beta1" "v8.3.0" "v1beta2" "v8.5.0") $served | default "v8.6.0" }}
+{{- $image := .Values.sidecars.snapshotter | default (printf "csi-snapshotter:%s" $fitting) }}
+{{- $release := regexFind ":v[0-9]+\\.[0-9]+" $image | trimPrefix ":" | default $fitting }}
+{{- $api := semverCompare "<8.4" $release | ternary "v1beta1" (semverCompare "<8.6" $release | ternary "v1beta2" "v1") }}
+{{- dict "image" $image "api" $api "served" $served | toJson }}
 {{- end }}

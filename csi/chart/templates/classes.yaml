@@ -8,13 +8,6 @@ spec:
   fsGroupPolicy: File
   volumeLifecycleModes: [Persistent]
 {{- range $name, $class := .Values.storageClasses }}
-{{- range $key, $_ := $class }}
-{{- range $known := list "default" "reclaimPolicy" "mountOptions" "parameters" }}
-{{- if and (ne $key $known) (eq (lower $key | replace "_" "" | replace "-" "") (lower $known)) }}
-{{- fail (printf "storageClasses.%s.%s would be ignored; write %s" $name $key $known) }}
-{{- end }}
-{{- end }}
-{{- end }}
 ---
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
@@ -24,10 +17,26 @@ metadata:
     storageclass.kubernetes.io/is-default-class: {{ $class.default | default false | quote }}
 provisioner: {{ $.Values.driver.name | quote }}
 reclaimPolicy: {{ $class.reclaimPolicy | default "Delete" | quote }}
+{{- /* The mode of a class cannot change, and earlier charts have ignored the value. */}}
+{{- $existing := lookup "storage.k8s.io/v1" "StorageClass" "" $name }}
+volumeBindingMode: {{ $existing.volumeBindingMode | default $class.volumeBindingMode | default "Immediate" | quote }}
 allowVolumeExpansion: true
 # The volume is thin, so the file system should return what it frees.
 mountOptions: {{ $class.mountOptions | default (list "discard") | toJson }}
 parameters: {{- include "weft.parameters" $class.parameters | indent 2 }}
+{{- if ($.Values.kubevirt).storageProfiles }}
+---
+apiVersion: cdi.kubevirt.io/v1beta1
+kind: StorageProfile
+metadata:
+  name: {{ quote $name }}
+spec:
+  cloneStrategy: csi-clone
+  claimPropertySets:
+    - {accessModes: [ReadWriteMany], volumeMode: Block}
+    - {accessModes: [ReadWriteOnce], volumeMode: Block}
+    - {accessModes: [ReadWriteOnce], volumeMode: Filesystem}
+{{- end }}
 {{- end }}
 {{- range $name, $class := .Values.volumeAttributesClasses }}
 ---
@@ -39,7 +48,18 @@ driverName: {{ $.Values.driver.name | quote }}
 {{- if not $class.parameters }}
 {{- fail (printf "set volumeAttributesClasses.%s.parameters to at least one parameter, such as maxIops" $name) }}
 {{- end }}
-parameters: {{- include "weft.parameters" $class.parameters | indent 2 }}
+{{- /*
+CSI forbids a driver to change what a request leaves out, so the class names every limit. A class cannot change, so an existing
+class gets no further limit.
+*/}}
+{{- $parameters := deepCopy $class.parameters }}
+{{- $existing := lookup "storage.k8s.io/v1" "VolumeAttributesClass" "" $name }}
+{{- range $key, $default := dict "maxIops" "off" "maxBandwidth" "off" "burstMs" "100" "weight" "100" }}
+{{- if and (not (hasKey $parameters $key)) (or (not $existing) (hasKey $existing.parameters $key)) }}
+{{- $_ := set $parameters $key $default }}
+{{- end }}
+{{- end }}
+parameters: {{- include "weft.parameters" $parameters | indent 2 }}
 {{- end }}
 {{- if .Values.driver.snapshots }}
 ---
@@ -55,8 +75,7 @@ deletionPolicy: Delete
 {{- fail "driver.groupSnapshots needs driver.snapshots; set both" }}
 {{- end }}
 ---
-# The version that the snapshotter uses at its default tag.
-apiVersion: groupsnapshot.storage.k8s.io/v1beta1
+apiVersion: groupsnapshot.storage.k8s.io/{{ (include "weft.snapshotter" . | fromJson).api }}
 kind: VolumeGroupSnapshotClass
 metadata:
   name: {{ .Release.Name | quote }}

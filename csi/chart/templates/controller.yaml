@@ -65,15 +65,34 @@ spec:
             # The claim's name and namespace, which become labels of the volume.
             - --extra-create-metadata
             {{- end }}
-            {{- if and (eq . "snapshotter") $.Values.driver.groupSnapshots }}
-            - --feature-gates=CSIVolumeGroupSnapshot=true
+            {{- /* From 8.6 on the gate is open by default, and the sidecar would wait for objects that it may not list. */}}
+            {{- if and (eq . "snapshotter") (or $.Values.driver.groupSnapshots (eq (include "weft.snapshotter" $ | fromJson).api "v1")) }}
+            - --feature-gates=CSIVolumeGroupSnapshot={{ $.Values.driver.groupSnapshots | default false }}
             {{- end }}
           securityContext: {{- include "weft.unprivileged" $ | nindent 12 }}
           volumeMounts:
             - {name: socket, mountPath: /csi}
         {{- end }}
+        {{- if .Values.driver.snapshotMetadata }}
+        - name: snapshot-metadata
+          image: {{ include "weft.sidecar" (list $ "snapshotMetadata") }}
+          args:
+            - --csi-address=/csi/csi.sock
+            - --port=50051
+            - --tls-cert=/etc/tls/tls.crt
+            - --tls-key=/etc/tls/tls.key
+          ports:
+            - {name: snapshot-meta, containerPort: 50051}
+          securityContext: {{- include "weft.unprivileged" . | nindent 12 }}
+          volumeMounts:
+            - {name: socket, mountPath: /csi}
+            - {name: snapshot-metadata-tls, mountPath: /etc/tls, readOnly: true}
+        {{- end }}
       volumes:
         - {name: socket, emptyDir: {}}
+        {{- if .Values.driver.snapshotMetadata }}
+        - {name: snapshot-metadata-tls, secret: {secretName: {{ .Release.Name }}-snapshot-metadata, defaultMode: 288}}
+        {{- end }}
         {{- with .Values.credentialSecret }}
         - {name: credential, secret: {secretName: {{ quote . }}, defaultMode: 288}}
         {{- end }}
