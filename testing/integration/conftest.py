@@ -57,8 +57,13 @@ class Cluster:
         self.weft(*setup, "--api", "--config", own / "agent.toml", "--data-dir", own / "data")
         (own / "agent.toml").write_text((own / "agent.toml").read_text().replace("[api]\n", f"[api]\n{api}\n"))
         run("chown", "-R", f"{NOBODY}:{NOBODY}", self.directory)
+        self.launch(number)
+
+    def launch(self, number):
+        """Start the agent of a node that has its configuration."""
+        own = self.directory / f"n{number}"
         command = [self.program, "agent", "--exit-with-stdin", "--config", own / "agent.toml"]
-        with open(own / "log", "w") as log:
+        with open(own / "log", "a") as log:
             options = {"stdin": subprocess.PIPE, "stderr": log, "user": NOBODY, "group": NOBODY, "extra_groups": []}
             self.agents[number] = subprocess.Popen(command, cwd=own, **options)
         wait_until(lambda: listens(f"{self.network}.{number}", 7420))
