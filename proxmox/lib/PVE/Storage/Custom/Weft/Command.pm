@@ -1,0 +1,149 @@
+package PVE::Storage::Custom::Weft::Command;
+
+# Runs `weft` for one storage. All commands of an object share one deadline.
+#
+# The module uses no alarm, because Proxmox's storage lock has its own alarm. No shell reads an argument.
+
+use v5.36;
+
+use IO::Select;
+use JSON        qw(decode_json);
+use List::Util  qw(max);
+use POSIX       ();
+use Time::HiRes qw(clock_gettime CLOCK_MONOTONIC);
+
+my $PROGRAM = '/usr/bin/weft';
+
+my $NOT_FOUND   = 3;
+my $CHUNK_BYTES = 1 << 20;
+
+sub now () {
+    return clock_gettime(CLOCK_MONOTONIC);
+}
+
+# `seconds` is undefined for no deadline, and `credential` for an open cluster.
+sub new ($class, %options) {
+    my $deadline = defined $options{seconds} ? now() + $options{seconds} : undef;
+    return bless { %options, deadline => $deadline }, $class;
+}
+
+# Returns what `weft --json @arguments` has printed, or dies with the command's message.
+sub run ($self, @arguments) {
+    return $self->_result($self->_wait($self->_start({}, '--json', @arguments)));
+}
+
+# Like `run`, but returns undef if the named object does not exist.
+sub run_unless_missing ($self, @arguments) {
+    my $ended = $self->_wait($self->_start({}, '--json', @arguments));
+    return $ended->{status} >> 8 == $NOT_FOUND ? undef : $self->_result($ended);
+}
+
+# Like `run`, for a command that leaves a process behind. In a scope of its own, that process outlives the caller's service.
+sub run_in_scope ($self, @arguments) {
+    my @scope = -d '/run/systemd/system' ? qw(systemd-run --quiet --scope --collect --) : ();
+    return $self->_result($self->_wait($self->_start({ wrapper => \@scope }, '--json', @arguments)));
+}
+
+# Runs a command whose standard output is the handle `$output`.
+sub run_into ($self, $output, @arguments) {
+    $self->_check($self->_wait($self->_start({ output => $output }, @arguments)));
+    return;
+}
+
+# Runs a command that reads `$bytes` from the handle `$input`, and then `$padding` zero bytes. If `$input` ends early, the command
+# is interrupted before it sees the end of its input.
+sub run_from ($self, $input, $bytes, $padding, @arguments) {
+    pipe my $reader, my $writer or die "cannot create a pipe: $!\n";
+    my $process = $self->_start({ input => $reader }, '--json', @arguments);
+    close $reader;
+    local $SIG{PIPE} = 'IGNORE';
+    my $is_reading = 1;
+    while ($bytes > 0 && $is_reading) {
+        my $count = sysread $input, my $chunk, $bytes < $CHUNK_BYTES ? $bytes : $CHUNK_BYTES;
+        next if !defined $count && $!{EINTR};
+        if (!$count) {
+            my $reason = defined $count ? 'it has ended' : "$!";
+            kill 'TERM', $process->{id};
+            $self->_wait($process);
+            die "the image lacks its last $bytes bytes: $reason\n";
+        }
+        $bytes -= $count;
+        $is_reading = print {$writer} $chunk;
+    }
+    print {$writer} "\0" x $padding;
+    close $writer;
+    return $self->_result($self->_wait($process));
+}
+
+sub _start ($self, $options, @arguments) {
+    my @command = (@{ $options->{wrapper} // [] }, $PROGRAM, "--cluster=$self->{cluster}");
+    push @command, "--credential=$self->{credential}" if defined $self->{credential};
+    pipe my $output, my $output_writer or die "cannot create a pipe: $!\n";
+    pipe my $errors, my $errors_writer or die "cannot create a pipe: $!\n";
+    my $id = fork // die "cannot start $PROGRAM: $!\n";
+    if ($id == 0) {
+        local %ENV = (PATH => '/usr/sbin:/usr/bin:/sbin:/bin', HOME => '/nonexistent');
+        # Proxmox's daemons may have tied or closed Perl's standard handles.
+        my $input = $options->{input} ? fileno $options->{input} : POSIX::open('/dev/null');
+        POSIX::dup2($input,                                       0);
+        POSIX::dup2(fileno($options->{output} // $output_writer), 1);
+        POSIX::dup2(fileno $errors_writer,                        2);
+        eval { exec { $command[0] } @command, @arguments } or syswrite $errors_writer, "cannot run $command[0]: $@$!";
+        POSIX::_exit(127);
+    }
+    close $output_writer;
+    close $errors_writer;
+    return bless { id => $id, owner => $$, output => $output, errors => $errors },
+        'PVE::Storage::Custom::Weft::Command::Process';
+}
+
+# Returns the exit status of a process, and what the process has printed.
+sub _wait ($self, $process) {
+    my %text = (output => q{}, errors => q{});
+    my $open = IO::Select->new(map { [$process->{$_}, $_] } keys %text);
+    while ($open->count) {
+        my $seconds = defined $self->{deadline} ? max(0, $self->{deadline} - now()) : undef;
+        if (defined $seconds && $seconds == 0) {
+            die "Weft at $self->{cluster} has not replied within $self->{seconds} s; "
+                . "run `weft --cluster $self->{cluster} health`\n";
+        }
+        for my $ready ($open->can_read($seconds)) {
+            my ($handle, $name) = @{$ready};
+            my $count = sysread $handle, $text{$name}, $CHUNK_BYTES, length $text{$name};
+            $open->remove($ready) if !$count && (defined $count || !$!{EINTR});
+        }
+    }
+    local $? = 0;
+    waitpid delete $process->{id}, 0;
+    return { %text, status => $? };
+}
+
+sub _check ($self, $ended) {
+    my $errors = $ended->{errors} =~ s/\s+\z//r;
+    die(($errors || "weft has ended with the status $ended->{status}") . "\n") if $ended->{status} != 0;
+    warn "$_\n" for grep { /warning/ } split /\n/, $errors;
+    return;
+}
+
+sub _result ($self, $ended) {
+    $self->_check($ended);
+    return decode_json($ended->{output});
+}
+
+package PVE::Storage::Custom::Weft::Command::Process {    ## no critic (ProhibitMultiplePackages)
+
+    # A command must not change a volume after its caller has given up and released the storage lock.
+    sub DESTROY ($self) {
+        return if !$self->{id} || $self->{owner} != $$;
+        local ($?, $!) = (0, 0);
+        kill 'KILL', $self->{id};
+        # A process that waits in the kernel ends later.
+        for (1 .. 20) {
+            last if waitpid $self->{id}, POSIX::WNOHANG;
+            Time::HiRes::sleep(0.05);
+        }
+        return;
+    }
+}
+
+1;

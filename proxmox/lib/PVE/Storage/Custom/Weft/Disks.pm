@@ -1,0 +1,257 @@
+package PVE::Storage::Custom::Weft::Disks;
+
+# The disks of one storage, as volumes of a Weft cluster and as devices of this server.
+#
+# The disk vm-100-disk-0 is the volume PREFIX.vm-100-disk-0, and the device /dev/weft/STORAGE.vm-100-disk-0. Proxmox's daemons
+# run in taint mode, so every value from a file or a command passes through a pattern here.
+
+use v5.36;
+
+use PVE::Storage::Custom::Weft::Command;
+
+my $CREDENTIALS = '/etc/pve/priv/storage';
+my $DEVICES = '/dev/weft';
+my $MIB     = 1 << 20;
+
+# The snapshot that has a template's contents.
+my $BASE = '__base__';
+
+my $DISK = qr/(vm|base)-([1-9][0-9]*)-[\w-]+/a;
+
+# The values of storage.cfg. Each pattern is also a pattern of Proxmox's schema.
+our %PATTERNS = (
+    'weft-cluster'    => '[\w.:\[\]-]+(?:,[\w.:\[\]-]+)*',
+    'weft-credential' => '/[^\n]+',
+    'weft-prefix'     => '[A-Za-z0-9][A-Za-z0-9_-]{0,47}',
+    'weft-ec'         => '[0-9]{1,2}\+[1-9]',
+);
+
+sub checked ($what, $value, $pattern) {
+    return $1 if ($value // q{}) =~ /\A($pattern)\z/a;
+    die "invalid $what '" . ($value // q{}) . "'\n";
+}
+
+sub number ($value) {
+    return 0 + checked('number from Weft', $value // 0, '[0-9]+');
+}
+
+# Returns the disk's name, its guest, and whether the disk is a template's.
+sub parse ($name) {
+    return ($1, $3, $2 eq 'base') if $name =~ /\A($DISK)\z/;
+    die "'$name' is no name of a Weft disk, which has the form vm-ID-NAME, with letters, digits, - and _\n";
+}
+
+sub new ($class, $storeid, $scfg, $seconds) {
+    $storeid = checked('storage ID', $storeid, '[\w.-]+');
+    my %settings;
+    for my $key (grep { defined $scfg->{$_} } keys %PATTERNS) {
+        $settings{$key} = checked("$key of storage $storeid", $scfg->{$key}, $PATTERNS{$key});
+    }
+    for my $key (grep { defined $scfg->{$_} } qw(pool weft-compression weft-attach weft-transport)) {
+        $settings{$key} = checked("$key of storage $storeid", $scfg->{$key}, '[\w.-]+');
+    }
+    for my $key (grep { !defined $settings{$_} } qw(weft-cluster weft-prefix)) {
+        die "storage $storeid has no $key; add it to /etc/pve/storage.cfg\n";
+    }
+    my $usual = "$CREDENTIALS/$storeid.weft.pem";
+    my $weft  = PVE::Storage::Custom::Weft::Command->new(
+        cluster    => $settings{'weft-cluster'},
+        credential => $settings{'weft-credential'} // (-e $usual ? $usual : undef),
+        seconds    => $seconds,
+    );
+    my %own = (storeid => $storeid, weft => $weft, encrypt => $scfg->{'weft-encrypt'});
+    return bless { pool => 'default', %settings, %own }, $class;
+}
+
+sub _suffix ($snapshot) {
+    return length $snapshot ? '@' . checked('snapshot name', $snapshot, '[\w.-]+') : q{};
+}
+
+# Returns the name in Weft of a disk, or of its snapshot.
+sub _volume ($self, $name, $snapshot = undef) {
+    return "$self->{'weft-prefix'}." . (parse($name))[0] . _suffix($snapshot);
+}
+
+# Like `_volume`, but a template's disk is its read-only snapshot.
+sub _contents ($self, $name, $snapshot) {
+    return $self->_volume($name, length $snapshot ? $snapshot : (parse($name))[2] ? $BASE : undef);
+}
+
+sub _device_name ($self, $name, $snapshot) {
+    return "$self->{storeid}." . (parse($name))[0] . _suffix($snapshot);
+}
+
+sub path ($self, $name, $snapshot = undef) {
+    return "$DEVICES/" . $self->_device_name($name, $snapshot);
+}
+
+# Returns those of `@keys` that the storage sets, as options of `weft`.
+sub _options ($self, @keys) {
+    return map { '--' . s/\Aweft-//r . "=$self->{$_}" } grep { defined $self->{$_} } @keys;
+}
+
+sub _creation_options ($self) {
+    return ($self->_options(qw(pool weft-ec weft-compression)), $self->{encrypt} ? '--encrypt' : ());
+}
+
+sub whole_mebibytes ($bytes) {
+    my $count = int((checked('size', int $bytes, '[0-9]+') + $MIB - 1) / $MIB);
+    return ($count || 1) * $MIB;
+}
+
+# Returns the total, the free and the used bytes of the pool.
+sub space ($self) {
+    my ($pool) = grep { ($_->{name} // q{}) eq $self->{pool} } @{ $self->{weft}->run('status')->{pools} };
+    die "Weft has no pool '$self->{pool}' that the credential may use; see `weft pool list`\n" if !$pool;
+    my $free = number($pool->{free_for_hosts_bytes});
+    my $used = number($pool->{stored_bytes});
+    return ($free + $used, $free, $used);
+}
+
+sub identity ($self) {
+    return checked('cluster ID', $self->{weft}->run('status')->{cluster}, '[\w-]+') . "/$self->{'weft-prefix'}";
+}
+
+sub _describe ($name, $info) {
+    return {
+        name => $name,
+        vmid => 0 + (parse($name))[1],
+        size => number($info->{size_bytes}),
+        used => number($info->{logical_bytes}),
+    };
+}
+
+# Returns the disks in every pool, so that a disk stays listed when an administrator moves it.
+sub list ($self) {
+    my @disks;
+    for my $info (map { $_->{info} } @{ $self->{weft}->run(qw(volume list)) }) {
+        next if $info->{state} eq 'deleting';
+        if ($info->{name} =~ /\A\Q$self->{'weft-prefix'}\E[.]($DISK)\z/) {
+            push @disks, _describe("$1", $info);
+        }
+    }
+    return @disks;
+}
+
+sub show ($self, $name) {
+    return _describe($name, $self->{weft}->run(qw(volume show), $self->_volume($name))->{info});
+}
+
+# Returns the times of a disk's snapshots by their names, without Weft's own snapshots.
+sub snapshots ($self, $name) {
+    my @own = grep { !$_->{internal} } @{ $self->{weft}->run(qw(snapshot list), $self->_volume($name)) };
+    return { map { checked('snapshot name', $_->{name}, '[\w.-]+') => $_ } @own };
+}
+
+sub create ($self, $name, $bytes) {
+    my @size = ('--size=' . whole_mebibytes($bytes), '--block-bytes=512');
+    $self->{weft}->run(qw(volume create), $self->_volume($name), @size, $self->_creation_options);
+    return;
+}
+
+sub clone ($self, $template, $name) {
+    $self->{weft}->run(qw(volume clone), $self->_volume($template, $BASE), $self->_volume($name), $self->_creation_options);
+    return;
+}
+
+# Returns the new size. A guest that runs on this server can use that size at once.
+sub grow ($self, $name, $bytes) {
+    my $size = whole_mebibytes($bytes);
+    $self->{weft}->run(qw(volume resize), $self->_volume($name), "--size=$size");
+    $self->activate($name) if -e $self->path($name);
+    return $size;
+}
+
+# Another server may have the disk too, as in a live migration. A former disk of this name may still be mapped here, because
+# Proxmox frees a disk on one server only.
+sub activate ($self, $name, $snapshot = undef) {
+    my @options = ('--as=' . $self->_device_name($name, $snapshot), '--shared', '--replace');
+    push @options, $self->_options(qw(weft-attach weft-transport));
+    $self->{weft}->run_in_scope(qw(volume map), $self->_contents($name, $snapshot), @options);
+    return $self->path($name, $snapshot);
+}
+
+sub deactivate ($self, $name, $snapshot = undef) {
+    return if !-l $self->path($name, $snapshot);
+    my $as = '--as=' . $self->_device_name($name, $snapshot);
+    $self->{weft}->run_unless_missing(qw(volume unmap), $self->_contents($name, $snapshot), $as);
+    return;
+}
+
+# Takes a disk and its snapshots away from this server, and the disk from every other host. A server that has died stays attached
+# otherwise. Returns false if the disk does not exist.
+sub _release ($self, $name) {
+    my $path = $self->path($name);
+    $self->deactivate($name, s/.*@//r) for glob "$path\@*";
+    $self->deactivate($name);
+    my $volume = $self->{weft}->run_unless_missing(qw(volume show), $self->_volume($name)) or return 0;
+    for my $host (@{ $volume->{info}{allowed_hosts} }) {
+        $self->{weft}->run_unless_missing(qw(volume detach), $self->_volume($name), '--host=' . checked('NQN', $host, '.+'));
+    }
+    return 1;
+}
+
+sub free ($self, $name) {
+    $self->{weft}->run_unless_missing(qw(volume delete --force), $self->_volume($name)) if $self->_release($name);
+    return;
+}
+
+sub move ($self, $name, $new_name) {
+    $self->_release($name);
+    $self->{weft}->run(qw(volume rename), $self->_volume($name), $self->_volume($new_name));
+    return;
+}
+
+# The rename comes last, so that an interrupted call can be repeated.
+sub make_template ($self, $name, $new_name) {
+    $self->_release($name);
+    $self->delete_snapshot($name, $BASE);
+    $self->take_snapshot($name, $BASE);
+    $self->{weft}->run(qw(volume rename), $self->_volume($name), $self->_volume($new_name));
+    return;
+}
+
+sub take_snapshot ($self, $name, $snapshot) {
+    $self->{weft}->run(qw(snapshot create), $self->_volume($name, $snapshot));
+    return;
+}
+
+sub delete_snapshot ($self, $name, $snapshot) {
+    $self->deactivate($name, $snapshot);
+    $self->{weft}->run_unless_missing(qw(snapshot delete --force), $self->_volume($name, $snapshot));
+    return;
+}
+
+sub roll_back ($self, $name, $snapshot) {
+    $self->_release($name);
+    $self->{weft}->run(qw(snapshot revert), $self->_volume($name, $snapshot));
+    return;
+}
+
+# Writes the stream `raw+size`: the size as eight little-endian bytes, and then the contents.
+sub write_stream ($self, $output, $name, $snapshot) {
+    my $size = $self->show($name)->{size};
+    if (length $snapshot) {
+        my $found = $self->snapshots($name)->{$snapshot} or die "disk $name has no snapshot '$snapshot'\n";
+        $size = number($found->{size_bytes});
+    }
+    (syswrite($output, pack 'Q<', $size) // 0) == 8 or die "cannot write the image: $!\n";
+    $self->{weft}->run_into($output, qw(volume export --no-checksum), $self->_contents($name, $snapshot), q{-});
+    return;
+}
+
+# Creates a disk from the stream `raw+size`. The disk gets its name only when it is complete.
+sub read_stream ($self, $input, $name) {
+    my $header = q{};
+    while (length $header < 8) {
+        sysread $input, $header, 8 - length $header, length $header or die "the image lacks its header\n";
+    }
+    my $bytes = number(unpack 'Q<', $header);
+    my $size  = whole_mebibytes($bytes);
+    # Without --force, a guest's data that looks like a packed or incomplete image would be refused.
+    my @options = (qw(--format=raw --force --no-checksum --block-bytes=512), "--size=$size", $self->_creation_options);
+    $self->{weft}->run_from($input, $bytes, $size - $bytes, qw(volume import -), $self->_volume($name), @options);
+    return;
+}
+
+1;

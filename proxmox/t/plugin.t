@@ -1,0 +1,197 @@
+#!/usr/bin/perl -T
+
+# Calls the plugin's methods as Proxmox does, in taint mode, against a real cluster.
+
+use v5.36;
+
+use Scalar::Util qw(tainted);
+use Test::More;
+use TestCluster qw(weft fails_with slurp write_at read_at);
+
+use PVE::Storage;
+use PVE::Storage::Custom::WeftPlugin;
+
+my $plugin = 'PVE::Storage::Custom::WeftPlugin';
+my $MIB    = 1 << 20;
+my $GHOST  = 'nqn.2026-11.io.weft:host:dead:00000000';
+
+my $credential = TestCluster::start();
+my $tainted    = substr $ENV{WEFT}, 0, 0;
+
+sub storage ($storeid, %more) {
+    my %config = ('weft-cluster' => $TestCluster::ADDRESS, 'weft-credential' => $credential, 'weft-ec' => '2+1');
+    %config = (%config, 'weft-attach' => 'fuse', %more);
+    my $scfg = $plugin->check_config($storeid, { map { $_ => $config{$_} . $tainted } keys %config }, 1, 1);
+    $plugin->on_add_hook($storeid, $scfg);
+    return $scfg;
+}
+
+my $scfg = storage('fast', 'weft-prefix' => 'pve', 'weft-compression' => 'lz4', 'weft-encrypt' => 1);
+my @in   = ('fast', $scfg);
+my @of   = ($scfg, 'fast');
+
+sub info ($name) {
+    return weft(qw(volume show), "pve.$name")->{info};
+}
+
+sub names (@storage) {
+    return [sort map { $_->{volid} } @{ $plugin->list_images(@storage) }];
+}
+
+sub active ($name, $snapshot = undef) {
+    $plugin->activate_volume(@in, $name, $snapshot, {});
+    return scalar $plugin->path($scfg, $name, 'fast', $snapshot);
+}
+
+subtest 'a storage is shared, and keeps its disks apart from those of other storages' => sub {
+    is($plugin->api,    PVE::Storage::APIVER(), 'the API version causes no warning');
+    is($scfg->{shared}, 1,                      'shared');
+    is($plugin->alloc_image(@in, 100, 'raw', undef, 8 * 1024 + 1), 'vm-100-disk-0', 'first free name');
+    my $info = info('vm-100-disk-0');
+    is_deeply([@{$info}{qw(size_bytes block_bytes ec compression)}], [9 * $MIB, 512, '2+1', 'lz4'], 'settings');
+    ok($info->{encrypted}, 'encrypted');
+    is($plugin->alloc_image(@in, 100, 'raw', 'vm-100-state-before_update', 528), 'vm-100-state-before_update', 'memory');
+
+    my $other = storage('fast');
+    like($other->{'weft-prefix'}, qr/\Afast-[0-9a-f]{6}\z/, 'a second Proxmox cluster gets its own prefix');
+    is($plugin->alloc_image('fast', $other, 100, 'raw', undef, 1024), 'vm-100-disk-0', 'and the same names');
+    $plugin->free_image('fast', $other, 'vm-100-disk-0');
+    weft(qw(volume create --size=1MiB --ec=2+1), $_) for qw(pve2.vm-100-disk-7 pve.notes pveXvm-100-disk-8);
+    is_deeply(names(@in),      ['fast:vm-100-disk-0', 'fast:vm-100-state-before_update'], 'list');
+    is_deeply(names(@in, 101), [],                                                        'list of another guest');
+    my @status = $plugin->status(@in);
+    ok($status[0] > 512 * $MIB && $status[0] == $status[1] + $status[2] && $status[3], 'status');
+    my @values = (@status, %{ $plugin->list_images(@in)->[0] }, $plugin->path($scfg, 'vm-100-disk-0', 'fast'));
+    is_deeply([grep { tainted($_) } @values], [], 'no result is tainted');
+};
+
+subtest 'bad input is refused' => sub {
+    fails_with(qr/only the format raw/, sub { $plugin->alloc_image(@in, 100, 'qcow2', undef,           1) }, 'format');
+    fails_with(qr/starts with vm-100-/, sub { $plugin->alloc_image(@in, 100, 'raw',   'vm-101-disk-0', 1) }, 'guest');
+    fails_with(qr/is taken|exists/,     sub { $plugin->alloc_image(@in, 100, 'raw',   'vm-100-disk-0', 1) }, 'taken');
+    fails_with(qr/no name of a Weft disk/, sub { $plugin->path($scfg, $_, 'fast') }, 'name')
+        for ('../sda', 'vm-100-a/../b', "vm-100-a\n", 'vm-100-a@b');
+    fails_with(qr/no pool 'none'/, sub { storage('slow', pool => 'none') }, 'pool');
+    fails_with(qr/cannot shrink/, sub { $plugin->volume_resize(@of, 'vm-100-disk-0', $MIB, 0) }, 'shrinking');
+};
+
+subtest 'an open disk grows, and is not taken away' => sub {
+    my $path = active('vm-100-disk-0');
+    is($path, '/dev/weft/fast.vm-100-disk-0', 'path');
+    write_at($path, 512, 'monday');
+    open my $guest, '<', $path or die "$path: $!\n";
+    is($plugin->volume_resize(@of, 'vm-100-disk-0', 16 * $MIB, 1), 16 * $MIB, 'resize');
+    is(0 + sysseek($guest, 0, 2),                                  16 * $MIB, 'the guest sees the size');
+    is(scalar $plugin->volume_size_info(@of, 'vm-100-disk-0'),     16 * $MIB, 'size');
+    $plugin->volume_snapshot(@of, 'vm-100-disk-0', 'monday');
+    my $is_open = qr/in use by process $$ /;
+    fails_with($is_open, sub { $plugin->deactivate_volume(@in, 'vm-100-disk-0') },                  'deactivation');
+    fails_with($is_open, sub { $plugin->free_image(@in, 'vm-100-disk-0') },                         'free');
+    fails_with($is_open, sub { $plugin->volume_snapshot_rollback(@of, 'vm-100-disk-0', 'monday') }, 'rollback');
+    close $guest;
+    is(read_at($path, 512, 6), 'monday', 'the disk still works');
+};
+
+subtest 'a dead server keeps no guest from starting, and no disk from a rollback' => sub {
+    $plugin->deactivate_volume(@in, 'vm-100-disk-0');
+    is_deeply(info('vm-100-disk-0')->{allowed_hosts}, [], 'deactivation detaches');
+    weft(qw(volume attach pve.vm-100-disk-0), "--host=$GHOST");
+    write_at(active('vm-100-disk-0'), 512, 'friday');
+    is(scalar @{ info('vm-100-disk-0')->{allowed_hosts} }, 2, 'activation evicts no host');
+    $plugin->volume_snapshot(@of, 'vm-100-disk-0', 'friday');
+    fails_with(qr/no snapshot 'never'/, sub { $plugin->volume_rollback_is_possible(@of, 'vm-100-disk-0', 'never') }, 'check');
+    for my $day (qw(monday friday)) {
+        ok($plugin->volume_rollback_is_possible(@of, 'vm-100-disk-0', $day), 'possible');
+        $plugin->volume_snapshot_rollback(@of, 'vm-100-disk-0', $day);
+        is(read_at(active('vm-100-disk-0'), 512, 6), $day, "rollback to $day");
+    }
+    is_deeply([sort keys %{ $plugin->volume_snapshot_info(@of, 'vm-100-disk-0') }], [qw(friday monday)], 'snapshots');
+};
+
+subtest 'a container is backed up from a read-only snapshot' => sub {
+    my $name  = $plugin->alloc_image(@in, 200, 'raw', undef, 32 * 1024);
+    my $path  = $plugin->map_volume(@in, $name);
+    my $mount = TestCluster::directory() . '/root';
+    mkdir $mount;
+    is(system("mkfs.ext4 -q $path && mount $path $mount && echo kept > $mount/file && fsfreeze -f $mount"), 0, 'frozen');
+    $plugin->volume_snapshot(@of, $name, 'vzdump');
+    system "fsfreeze -u $mount && echo later > $mount/file";
+    fails_with(qr/in use by a mount/, sub { $plugin->deactivate_volume(@in, $name) }, 'a mounted disk stays');
+    system 'umount', $mount;
+    my $snapshot = active($name, 'vzdump');
+    fails_with(qr/not permitted|Read-only/, sub { write_at($snapshot, 0, 'x') }, 'read-only');
+    is(system('mount', '-o', 'ro,noload', $snapshot, $mount), 0,        'mounted');
+    is(slurp("$mount/file"),                                  "kept\n", 'contents');
+    system 'umount', $mount;
+    $plugin->volume_snapshot_delete(@of, $name, 'vzdump');
+    ok(!-l $snapshot, 'the device has gone with its snapshot');
+    $plugin->free_image(@in, $name) for 1 .. 2;
+    is_deeply([glob '/dev/weft/*-200-*'], [], 'and with its disk');
+};
+
+subtest 'a name never leads to a former disk' => sub {
+    my $name = $plugin->alloc_image(@in, 300, 'raw', undef, 1024);
+    write_at(active($name), 0, 'former');
+    # As another server does it.
+    weft(qw(volume rename), "pve.$name", 'pve.vm-301-disk-0');
+    is($plugin->alloc_image(@in, 300, 'raw', undef, 1024), $name,    'the name is used again');
+    is(read_at(active($name), 0, 6),                       "\0" x 6, 'the new disk is empty');
+    is(read_at(active('vm-301-disk-0'), 0, 6),             'former', 'the former disk has its new name');
+    is($plugin->rename_volume(@of, 'vm-301-disk-0', 300), 'fast:vm-300-disk-1', 'another owner');
+    ok(!-l '/dev/weft/fast.vm-301-disk-0', 'the old name has gone');
+    is(read_at(active('vm-300-disk-1'), 0, 6), 'former', 'contents');
+};
+
+subtest 'linked clones outlive their template' => sub {
+    my $template = $plugin->create_base(@in, 'vm-300-disk-1');
+    is($template, 'base-300-disk-1', 'template');
+    ok($plugin->volume_has_feature($scfg, 'clone', 'fast', $template, undef), 'it can be cloned');
+    fails_with(qr/not permitted|Read-only/, sub { write_at(active($template), 0, 'x') }, 'and not written');
+    my @clones = map { $plugin->clone_image(@of, $template, 400) } 1 .. 2;
+    is_deeply(\@clones, [qw(vm-400-disk-0 vm-400-disk-1)], 'clones');
+    is(info($clones[0])->{clone_of}, 'pve.base-300-disk-1@__base__', 'nothing is copied');
+    write_at(active($clones[0]), 0, 'own');
+    $plugin->free_image(@in, $template, 1);
+    is_deeply(names(@in, 300),                             ['fast:vm-300-disk-0'], 'the template has gone');
+    is_deeply([map { read_at(active($_), 0, 6) } @clones], [qw(ownmer former)],    'contents');
+};
+
+subtest 'a disk is moved in and out' => sub {
+    my $file   = TestCluster::directory() . '/stream';
+    my $image  = "QFI\xfb" . join q{}, map { pack 'N', $_ } 1 .. 135_167;
+    my $import = sub ($stream, $name, $may_rename = 0) {
+        TestCluster::spew($file, $stream);
+        open my $input, '<:raw', $file or die "$file: $!\n";
+        my $volid = $plugin->volume_import(@of, $input, $name, 'raw+size', undef, undef, 0, $may_rename);
+        close $input;
+        return $volid;
+    };
+    my $export = sub ($name, $snapshot = undef) {
+        open my $output, '>:raw', $file or die "$file: $!\n";
+        $plugin->volume_export(@of, $output, $name, 'raw+size', $snapshot, undef, 0);
+        close $output;
+        return slurp($file);
+    };
+    my $stream = pack('Q<', length $image) . $image;
+    my $padded = pack('Q<', $MIB) . $image . "\0" x ($MIB - length $image);
+    fails_with(qr/lacks its last 100 bytes/, sub { $import->(substr($stream, 0, -100), 'vm-500-disk-0') }, 'a short stream');
+    is_deeply([grep { /500/ } map { $_->{name} } @{ weft(qw(volume list)) }], [], 'leaves nothing');
+    is($import->($stream, '500/vm-500-disk-0.raw'), 'fast:vm-500-disk-0', 'import');
+    fails_with(qr/exists/, sub { $import->($stream, 'vm-500-disk-0') }, 'no disk is overwritten');
+    is($import->($stream, 'base-500-disk-0', 1), 'fast:base-500-disk-1', 'a template, under a free name');
+    ok($export->($_) eq $padded, "export of $_") for qw(vm-500-disk-0 base-500-disk-1);
+    $plugin->volume_snapshot(@of, 'vm-500-disk-0', 'small');
+    $plugin->volume_resize(@of, 'vm-500-disk-0', 2 * $MIB, 0);
+    ok($export->('vm-500-disk-0', 'small') eq $padded, 'export of a smaller snapshot');
+};
+
+subtest 'the status ends and says why if Weft does not reply' => sub {
+    my %closed = (%{$scfg}, 'weft-cluster' => '127.0.0.1:1');
+    fails_with(qr/storage fast: .*127.0.0.1:1/, sub { $plugin->status('fast', \%closed) }, 'no agent');
+    kill 'STOP', TestCluster::agent();
+    fails_with(qr/storage fast: .*127.0.0.1:7420/, sub { $plugin->status(@in) }, 'an agent that hangs');
+    kill 'CONT', TestCluster::agent();
+    TestCluster::wait_until(sub { $plugin->status(@in) });
+};
+
+done_testing;

@@ -1,0 +1,15 @@
+package PVE::Storage;
+
+# What the plugin calls in Proxmox, for tests without Proxmox's sources.
+
+use v5.36;
+
+sub APIVER () {
+    return 15;
+}
+
+sub config () {
+    return { ids => {} };
+}
+
+1;

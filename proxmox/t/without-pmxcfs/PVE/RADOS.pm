@@ -1,0 +1,7 @@
+package PVE::RADOS;
+
+# Proxmox loads this module, and the tests reach no use of it.
+
+use v5.36;
+
+1;
