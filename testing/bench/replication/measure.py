@@ -116,7 +116,7 @@ class Bench:
     def hosts(self) -> None:
         self.north.weft("volume", "create", "host", "--size", "256MiB", "--ec", "2+1")
         self.host_rates()
-        for limit in ("12MiB/s", "100MiB/s", "0"):
+        for limit in ("12MiB/s", "0"):
             ratios = []
             for _ in range(REPETITIONS):
                 alone = self.host_rates()
