@@ -149,7 +149,7 @@ subtest 'linked clones outlive their template' => sub {
     fails_with(qr/not permitted|Read-only/, sub { write_at(active($template), 0, 'x') }, 'and not written');
     my @clones = map { $plugin->clone_image(@of, $template, 400) } 1 .. 2;
     is_deeply(\@clones, [qw(vm-400-disk-0 vm-400-disk-1)], 'clones');
-    is(info($clones[0])->{clone_of}, 'pve.base-300-disk-1@__base__', 'nothing is copied');
+    is(info($clones[0])->{clone_of}, 'pve.base-300-disk-1@pve.template', 'nothing is copied');
     write_at(active($clones[0]), 0, 'own');
     $plugin->free_image(@in, $template, 1);
     is_deeply(names(@in, 300),                             ['fast:vm-300-disk-0'], 'the template has gone');

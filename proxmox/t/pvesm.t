@@ -19,7 +19,8 @@ sub shell ($line) {
         or die "bash: $!\n";
     my $text = do { local $/ = undef; <$output> };
     close $output or die "$line: $text\n";
-    return $text;
+    # The namespace has no syslog.
+    return $text =~ s/^setlogsock.*\n//mgr;
 }
 
 TestCluster::start();
@@ -27,7 +28,7 @@ shell("mkdir -p /etc/pve/priv/storage /etc/pve/local && cp $directory/pve.pem /e
 my ($add) = slurp('../docs/operating/proxmox.md') =~ /^ *(pvesm add .*)$/m;
 $add =~ s/--weft-cluster \S+/--weft-cluster $TestCluster::ADDRESS --weft-attach fuse/;
 is(shell($add), q{}, 'the storage is added without a warning');
-like(slurp('/etc/pve/storage.cfg'), qr/^weft: weft$ .* ^\sshared[ ]1$ .* ^\sweft-prefix[ ]prod$/msx, 'storage.cfg');
+like(slurp('/etc/pve/storage.cfg'), qr/^weft: weft\n.*^\sshared 1\n.*^\sweft-prefix prod\n/ms, 'storage.cfg');
 like(shell('pvesm status --storage weft'), qr/^weft +weft +active +[1-9]/m, 'status');
 fails_with(qr/has the prefix prod/, sub { shell($add =~ s/add weft weft/add weft second/r . " --weft-credential $directory/pve.pem") }, 'one prefix twice');
 fails_with(qr/access denied/, sub { shell("pvesm add weft open --weft-cluster $TestCluster::ADDRESS") }, 'no credential');

@@ -24,7 +24,7 @@ pub(super) fn test(program: &Path) -> anyhow::Result<()> {
     }
     let cluster = agents.control_addresses().join(",");
     let boot = |name| {
-        let variables = [("NODE", name), ("WEFT_CLUSTER", &cluster)];
+        let variables = [("NODE", name), ("WEFT_CLUSTER", cluster.as_str())];
         Shell::start(name, &variables, &Drives::default(), Some(program))
     };
     let mut a = boot("a")?;

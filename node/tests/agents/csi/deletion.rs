@@ -110,9 +110,9 @@ fn a_claim_in_a_full_pool_is_exhausted_and_not_invalid() {
         for chunk in 0..32 {
             common::write_chunk(&device, chunk, 1).await.unwrap();
         }
-        common::run(&agents, "pool set default --quota 1MiB");
-        let is_full = |agents: &weft_node::local_cluster::Agents| {
-            let pools = &common::run(agents, "status")["pools"];
+        run(&agents, "pool set default --quota 1MiB");
+        let is_full = |agents: &Agents| {
+            let pools = &run(agents, "status")["pools"];
             pools[0]["stored_bytes"].as_u64() >= Some(1 << 20)
                 && agents
                     .weft_ok(&[
@@ -128,7 +128,7 @@ fn a_claim_in_a_full_pool_is_exhausted_and_not_invalid() {
         let driver = Driver::start(&agents, folder.path(), "one");
         let create = async || super::code(driver.controller().create_volume(new_volume("v", 8, "")).await);
         assert_eq!(create().await, Code::ResourceExhausted);
-        common::run(&agents, "pool set default --quota 1GiB");
+        run(&agents, "pool set default --quota 1GiB");
         assert_eq!(create().await, Code::Ok);
     });
 }

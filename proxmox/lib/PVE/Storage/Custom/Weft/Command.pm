@@ -65,6 +65,7 @@ sub run_from ($self, $input, $bytes, $padding, @arguments) {
             my $reason = defined $count ? 'it has ended' : "$!";
             kill 'TERM', $process->{id};
             $self->_wait($process);
+            close $writer;
             die "the image lacks its last $bytes bytes: $reason\n";
         }
         $bytes -= $count;

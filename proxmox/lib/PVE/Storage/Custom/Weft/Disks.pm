@@ -13,8 +13,8 @@ my $CREDENTIALS = '/etc/pve/priv/storage';
 my $DEVICES = '/dev/weft';
 my $MIB     = 1 << 20;
 
-# The snapshot that has a template's contents.
-my $BASE = '__base__';
+# The snapshot that has a template's contents. Proxmox allows no dot in the name of a user's snapshot.
+my $BASE = 'pve.template';
 
 my $DISK = qr/(vm|base)-([1-9][0-9]*)-[\w-]+/a;
 
