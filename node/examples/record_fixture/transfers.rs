@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use weft_proto::filter::FilterSpec;
-use weft_proto::id::{HostId, NodeId, VolumeId};
+use weft_proto::id::{HostId, NodeId, PoolId, VolumeId};
 use weft_state::adapters::ManagedAdapter;
 use weft_state::command::NewVolume;
 use weft_state::labels::Selector;
@@ -57,6 +57,8 @@ pub(crate) fn commands(last: &Volume, level: Level) -> anyhow::Result<Vec<Comman
         name: "mirror".to_owned(),
         subnqn: "nqn.2026-11.io.weft:fixture:mirror".parse()?,
         uuid: [4; 16],
+        // The pool of `last` has no room for another volume.
+        pool: PoolId(1),
         ..(*new).clone()
     };
     let mut commands = vec![
