@@ -489,7 +489,9 @@ fn a_site_with_lost_blocks_says_so_and_follows_by_a_full_copy() {
         "{damage}"
     );
     assert_eq!(sites.cycle(B), sites::BLOCKS);
+    // The owner reports the repair after the cycle's end, at which the damaged point was retired at the source.
     lose_blocks(&mut sites.sites[B], 0);
+    assert_eq!(sites.cycle(B), sites::BLOCKS);
     assert_eq!(sites.cycle(B), 0);
 }
 
