@@ -83,6 +83,9 @@ def test_keys_are_rotated_and_volumes_outlast_an_outage_of_the_service(vault, cl
         assert (cluster.directory / "copy").read_bytes() == data
 
     first = vault.vault("kv", "get", "-field=keys", "secret/weft").split()
+    unreadable = 'vault() { [ "$2" != get ] && command vault "$@"; }\n'
+    follow(f"set +e +o pipefail\n{unreadable}{rotate}true")
+    assert vault.vault("kv", "get", "-field=keys", "secret/weft").split() == first
     follow(rotate)
     second = vault.vault("kv", "get", "-field=keys", "secret/weft").split()
     assert len(first) == len(second) == 1 and first != second
