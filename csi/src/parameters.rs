@@ -83,7 +83,8 @@ impl Parameters {
 
     fn set(&mut self, key: &str, value: &str) -> std::result::Result<(), String> {
         let (options, word) = (&mut self.options, value.to_ascii_lowercase());
-        let is_off = matches!(&*word, "off" | "0");
+        // YAML turns an unquoted `off` into `false`.
+        let is_off = matches!(&*word, "off" | "false" | "0");
         match key {
             "pool" => options.pool = Some(value.to_owned()),
             "ec" => options.geometry = Some(parse::volume_geometry(value)?),
@@ -103,8 +104,9 @@ impl Parameters {
             }
             "blockSize" if matches!(value, "512" | "4096") => self.block_bytes = value.parse().ok(),
             "blockSize" => return Err(format!("`{value}` is not 512 or 4096")),
+            "compression" if is_off => options.compression = Some(Compression::Off),
             "compression" => {
-                let codecs = [Compression::Lz4, Compression::Zstd, Compression::Off];
+                let codecs = [Compression::Lz4, Compression::Zstd];
                 let found = codecs.into_iter().find(|codec| codec.to_string() == word);
                 options.compression =
                     Some(found.ok_or_else(|| format!("`{value}` is not lz4, zstd or off"))?);

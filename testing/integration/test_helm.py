@@ -118,6 +118,8 @@ def test_values_that_cannot_work_are_refused():
         ("storageClasses.weft.volumeBindingMode=Later", "WaitForFirstConsumer"),
         ("driver.snapshot=true", "snapshot' not allowed"),
         ("driver.snapshotMetadata=true", "needs driver.snapshots"),
+        ("volumeAttributesClasses.gold.parameters.ec=2+1", "maxIops"),
+        ("volumeAttributesClasses.gold=null", "at least one parameter"),
     ]:
         assert remedy in run("helm", "template", CHART, *IMAGES, "--set", values, check=False).stderr
 

@@ -8,6 +8,7 @@ spec:
   fsGroupPolicy: File
   volumeLifecycleModes: [Persistent]
 {{- range $name, $class := .Values.storageClasses }}
+{{- $class = $class | default dict }}
 ---
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
@@ -45,7 +46,7 @@ kind: VolumeAttributesClass
 metadata:
   name: {{ quote $name }}
 driverName: {{ $.Values.driver.name | quote }}
-{{- if not $class.parameters }}
+{{- if not ($class).parameters }}
 {{- fail (printf "set volumeAttributesClasses.%s.parameters to at least one parameter, such as maxIops" $name) }}
 {{- end }}
 {{- /*

@@ -310,6 +310,7 @@ fn the_controller_repeats_calls_and_lets_snapshots_and_clones_outlive_their_sour
             ("ec", "2+1"),
             ("compression", "LZ4"),
             ("maxIops", "500"),
+            ("maxBandwidth", "false"),
             ("blockSize", "512"),
         ]);
         for _ in 0..2 {
