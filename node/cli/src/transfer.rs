@@ -37,6 +37,9 @@ pub(crate) struct ImportArgs {
     /// Verify the file against sha256:HEX, sha512:HEX or sha3-256:HEX.
     #[arg(long, value_name = "ALGORITHM:HEX")]
     pub(crate) checksum: Option<Checksum>,
+    /// The exact length of the input. A pipe that ends earlier or later then fails the import.
+    #[arg(long, value_name = "BYTES")]
+    pub(crate) length: Option<u64>,
     /// Print no SHA-256, so that holes take no time.
     #[arg(long, conflicts_with = "checksum")]
     pub(crate) no_checksum: bool,
@@ -112,13 +115,17 @@ impl Session {
                 .filter(|path| !path.is_empty())
                 .map_or("/var/tmp".into(), PathBuf::from),
         );
+        let file = open(&args.file)?;
         let source = ImageSource {
             label: if is_standard_stream(&args.file) {
                 "the input".to_owned()
             } else {
                 args.file.display().to_string()
             },
-            input: Input::File(open(&args.file)?),
+            input: match args.length {
+                Some(bytes) => Input::Stream(Box::new(file), Some(bytes)),
+                None => Input::File(file),
+            },
             options,
             block_bytes: args.block_bytes,
         };
