@@ -176,6 +176,40 @@ fn subnqn_of(host: &Host, link: &Link) -> anyhow::Result<Option<Nqn>> {
     Ok(saved.or_else(|| host.subnqn(link.key())))
 }
 
+/// Returns the mappings that are in the way: `link` if it has another subsystem, and another name of `wanted`. Refuses if such a
+/// mapping is persistent, or has a device and `may_replace` is false.
+fn conflicts(
+    host: &Host,
+    link: &Link,
+    wanted: &Subsystem<'_>,
+    may_replace: bool,
+) -> anyhow::Result<Vec<Link>> {
+    let mut found = Vec::new();
+    let mut add = |other: Link, problem: String| {
+        if SavedMapping::load(&other)?.is_some() || !may_replace && host.device(other.key()).is_some() {
+            bail!(
+                "{problem}; run `weft volume unmap {}` first, or choose the name with --as",
+                other.name()
+            );
+        }
+        found.push(other);
+        Ok(())
+    };
+    if subnqn_of(host, link)?.is_some_and(|subnqn| subnqn != wanted.subnqn) {
+        add(link.clone(), format!("{} belongs to another volume", link.key()))?;
+    }
+    if let Some(key) = host.name_of(&wanted.subnqn).filter(|key| key != link.key()) {
+        let other = Link::of_key(&key).with_context(|| {
+            format!(
+                "this machine has connected {} for a mount; unmount it first",
+                wanted.name
+            )
+        })?;
+        add(other, format!("{} is mapped as {key}", wanted.name))?;
+    }
+    Ok(found)
+}
+
 impl Session {
     pub(crate) async fn map_volume(&self, mut args: MapArgs) -> Result<()> {
         let (link, _lock) = args.mapping.locked_link()?;
@@ -189,7 +223,10 @@ impl Session {
         let host = connection.host()?;
         let map = self.client.map().await?;
         let wanted = subsystem_named(&map, name)?;
-        self.clear_conflicts(&host, &link, &wanted, args.replace).await?;
+        let conflicts = conflicts(&host, &link, &wanted, args.replace)?;
+        if !conflicts.is_empty() {
+            self.replace(&host, &conflicts, &wanted, &args).await?;
+        }
         let _volume_lock = weft_host::lock_subsystem(&wanted.subnqn)?;
         host.check_no_other_user(link.key(), &wanted.subnqn)?;
 
@@ -252,40 +289,31 @@ impl Session {
         Ok(())
     }
 
-    /// Refuses if `link` has another subsystem, or `wanted` has another name on this machine. With `may_replace` it unmaps those
-    /// instead, unless they are persistent.
-    async fn clear_conflicts(
+    /// Removes the mappings `conflicts` for the sake of `wanted`. The cluster is asked first, so that a refusal changes nothing.
+    async fn replace(
         &self,
         host: &Host,
-        link: &Link,
+        conflicts: &[Link],
         wanted: &Subsystem<'_>,
-        may_replace: bool,
+        args: &MapArgs,
     ) -> Result<()> {
-        let check = |other: &Link, problem: String| {
-            if SavedMapping::load(other)?.is_some() || !may_replace && host.device(other.key()).is_some() {
-                bail!(
-                    "{problem}; run `weft volume unmap {}` first, or choose the name with --as",
-                    other.name()
-                );
+        let own = own_nqn(None)?;
+        let transport = args.transport.unwrap_or_default();
+        let attached = self
+            .attach_for_mapping(&wanted.name, &own, transport, args.shared)
+            .await?;
+        let removed: Result<()> = async {
+            self.target(attached, transport).await?;
+            for other in conflicts {
+                self.remove_mapping(host, other).await?;
             }
             Ok(())
-        };
-        if subnqn_of(host, link)?.is_some_and(|subnqn| subnqn != wanted.subnqn) {
-            check(link, format!("{} belongs to another volume", link.key()))?;
-            self.remove_mapping(host, link).await?;
         }
-        if let Some(key) = host.name_of(&wanted.subnqn).filter(|key| key != link.key()) {
-            let mounted = || {
-                anyhow!(
-                    "this machine has connected {} for a mount; unmount it first",
-                    wanted.name
-                )
-            };
-            let other = Link::of_key(&key).ok_or_else(mounted)?;
-            check(&other, format!("{} is mapped as {key}", wanted.name))?;
-            self.remove_mapping(host, &other).await?;
+        .await;
+        if removed.is_err() && !wanted.hosts.contains(&own) {
+            let _ = self.detach_subsystem(&wanted.subnqn, &own).await;
         }
-        Ok(())
+        removed
     }
 
     async fn attach_for_mapping(
@@ -343,6 +371,9 @@ impl Session {
         let (link, _lock) = args.mapping.locked_link()?;
         let MappingArgs { name, connection, .. } = &args.mapping;
         let host = connection.host()?;
+        if link.name() != name {
+            self.check_belongs(&host, &link, name).await?;
+        }
         if args.force {
             host.abort(link.key())?;
         }
@@ -357,6 +388,26 @@ impl Session {
             "was not mapped"
         };
         self.output.one(&result, |_| format!("{} {verb}\n", link.key()));
+        Ok(())
+    }
+
+    /// Refuses if the cluster knows the subsystem of `link` under another name than `name`. An unmap must also work without
+    /// the cluster, and after the volume was deleted.
+    async fn check_belongs(&self, host: &Host, link: &Link, name: &str) -> anyhow::Result<()> {
+        let Some(subnqn) = subnqn_of(host, link)? else {
+            return Ok(());
+        };
+        if let Ok(map) = self.client.map().await
+            && let Some(found) = subsystems(&map).find(|found| found.subnqn == subnqn)
+        {
+            ensure!(
+                found.name == name,
+                "{} belongs to {}, and not to {name}; to unmap that device, run `weft volume unmap {}`",
+                link.key(),
+                found.name,
+                link.name()
+            );
+        }
         Ok(())
     }
 

@@ -1,0 +1,32 @@
+//! This machine's copy of its own secrets, for a credential that may not read secrets.
+
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use serde::Deserialize;
+use weft_common::state_file;
+use weft_proto::nqn::Nqn;
+use weft_state::secrets::SecretSet;
+
+const PATH: &str = "/etc/weft/host-secrets.json";
+
+/// The output of `weft host secret show --json`.
+#[derive(Deserialize)]
+struct Shown {
+    nqn: Nqn,
+    secrets: SecretSet,
+}
+
+pub(super) fn read(host: &Nqn) -> anyhow::Result<SecretSet> {
+    let advice = format!(
+        "have an administrator store `weft host secret show {host} --json` in {PATH}, with mode 0600"
+    );
+    let shown: Shown = state_file::read(Path::new(PATH))?
+        .with_context(|| format!("this host has a secret, which the credential may not read; {advice}"))?;
+    ensure!(
+        shown.nqn == *host,
+        "the stored secrets belong to {}; {advice}",
+        shown.nqn
+    );
+    Ok(shown.secrets)
+}
