@@ -125,7 +125,10 @@ subtest 'a container is backed up from a read-only snapshot' => sub {
     system 'umount', $mount;
     $plugin->volume_snapshot_delete(@of, $name, 'vzdump');
     ok(!-l $snapshot, 'the device has gone with its snapshot');
+    my @warnings;
+    local $SIG{__WARN__} = sub ($warning) { push @warnings, $warning };
     $plugin->free_image(@in, $name) for 1 .. 2;
+    like("@warnings", qr/\Anothing was freed.*\n\z/, 'only the second deletion warns');
     is_deeply([glob '/dev/weft/*-200-*'], [], 'and with its disk');
 };
 
@@ -174,8 +177,9 @@ subtest 'a disk is moved in and out' => sub {
     };
     my $stream = pack('Q<', length $image) . $image;
     my $padded = pack('Q<', $MIB) . $image . "\0" x ($MIB - length $image);
-    fails_with(qr/lacks its last 100 bytes/, sub { $import->(substr($stream, 0, -100), 'vm-500-disk-0') }, 'a short stream');
+    fails_with(qr/ends after 540572 of 540672 bytes/, sub { $import->(substr($stream, 0, -100), 'vm-500-disk-0') }, 'a short stream');
     is_deeply([grep { /500/ } map { $_->{name} } @{ weft(qw(volume list)) }], [], 'leaves nothing');
+    fails_with(qr/longer than/, sub { $import->("${stream}x", 'vm-500-disk-0') }, 'a long stream');
     is($import->($stream, '500/vm-500-disk-0.raw'), 'fast:vm-500-disk-0', 'import');
     fails_with(qr/exists/, sub { $import->($stream, 'vm-500-disk-0') }, 'no disk is overwritten');
     is($import->($stream, 'base-500-disk-0', 1), 'fast:base-500-disk-1', 'a template, under a free name');
@@ -183,6 +187,58 @@ subtest 'a disk is moved in and out' => sub {
     $plugin->volume_snapshot(@of, 'vm-500-disk-0', 'small');
     $plugin->volume_resize(@of, 'vm-500-disk-0', 2 * $MIB, 0);
     ok($export->('vm-500-disk-0', 'small') eq $padded, 'export of a smaller snapshot');
+};
+
+subtest 'an import whose process is killed leaves no disk' => sub {
+    pipe my $input, my $sender or die "pipe: $!\n";
+    my $importer = fork // die "fork: $!\n";
+    if (!$importer) {
+        close $sender;
+        eval { $plugin->volume_import(@of, $input, 'vm-600-disk-0', 'raw+size', undef, undef, 0, 0) } or diag($@);
+        POSIX::_exit(1);
+    }
+    close $input;
+    my $volumes = sub { [grep { /600/ } map { $_->{name} } @{ weft(qw(volume list)) }] };
+    print {$sender} pack('Q<', 16 * $MIB), 'x' x (8 * $MIB);
+    TestCluster::wait_until(sub { @{ $volumes->() } });
+    kill 'KILL', $importer;
+    waitpid $importer, 0;
+    close $sender;
+    TestCluster::wait_until(sub { "@{ $volumes->() }" !~ /importing/ });
+    is_deeply($volumes->(), [], 'no volume');
+};
+
+subtest 'a refusal leaves other servers attached' => sub {
+    my $name = $plugin->alloc_image(@in, 700, 'raw', undef, 1024);
+    $plugin->alloc_image(@in, 701, 'raw', undef, 1024);
+    $plugin->volume_snapshot(@of, $name, 'held');
+    weft(qw(snapshot hold), "pve.$name\@held", 'audit');
+    weft(qw(volume attach), "pve.$name",       "--host=$GHOST");
+    fails_with(qr/audit/,           sub { $plugin->free_image(@in, $name) },                          'free');
+    fails_with(qr/is taken|exists/, sub { $plugin->rename_volume(@of, $name, 701, 'vm-701-disk-0') }, 'rename');
+    fails_with(qr/never/,           sub { $plugin->volume_snapshot_rollback(@of, $name, 'never') },   'rollback');
+    is_deeply(info($name)->{allowed_hosts}, [$GHOST], 'the other server');
+};
+
+subtest 'a command for one volume leaves the device of another volume alone' => sub {
+    my $path = active('vm-701-disk-0');
+    write_at($path, 0, 'stays');
+    my @other = ('pve.vm-700-disk-0', '--as=fast.vm-701-disk-0');
+    fails_with(qr/belongs to pve.vm-701-disk-0/, sub { weft(qw(volume unmap --force), @other) }, 'unmap');
+    fails_with(qr/\Q$GHOST/, sub { weft(qw(volume map --replace --attach=fuse), @other) }, 'a refused map');
+    is(read_at($path, 0, 5), 'stays', 'the device');
+};
+
+subtest 'a server with a secret reads that secret from its own file' => sub {
+    my ($host) = info('vm-701-disk-0')->{allowed_hosts}[0] =~ /(.+)/;
+    $plugin->deactivate_volume(@in, 'vm-701-disk-0');
+    my $secrets = weft(qw(host secret generate --mutual), $host);
+    fails_with(qr{/etc/weft/host-secrets.json}, sub { active('vm-701-disk-0') }, 'no file');
+    mkdir '/etc/weft';
+    TestCluster::spew('/etc/weft/host-secrets.json', JSON::encode_json({ %{$secrets}, nqn => $GHOST }));
+    fails_with(qr/\Q$GHOST/, sub { active('vm-701-disk-0') }, 'the file of another host');
+    TestCluster::spew('/etc/weft/host-secrets.json', JSON::encode_json(weft(qw(host secret show), $host)));
+    is(read_at(active('vm-701-disk-0'), 0, 5), 'stays', 'contents');
 };
 
 subtest 'the status ends and says why if Weft does not reply' => sub {

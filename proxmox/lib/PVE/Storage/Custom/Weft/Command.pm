@@ -50,30 +50,9 @@ sub run_into ($self, $output, @arguments) {
     return;
 }
 
-# Runs a command that reads `$bytes` from the handle `$input`, and then `$padding` zero bytes. If `$input` ends early, the command
-# is interrupted before it sees the end of its input.
-sub run_from ($self, $input, $bytes, $padding, @arguments) {
-    pipe my $reader, my $writer or die "cannot create a pipe: $!\n";
-    my $process = $self->_start({ input => $reader }, '--json', @arguments);
-    close $reader;
-    local $SIG{PIPE} = 'IGNORE';
-    my $is_reading = 1;
-    while ($bytes > 0 && $is_reading) {
-        my $count = sysread $input, my $chunk, $bytes < $CHUNK_BYTES ? $bytes : $CHUNK_BYTES;
-        next if !defined $count && $!{EINTR};
-        if (!$count) {
-            my $reason = defined $count ? 'it has ended' : "$!";
-            kill 'TERM', $process->{id};
-            $self->_wait($process);
-            close $writer;
-            die "the image lacks its last $bytes bytes: $reason\n";
-        }
-        $bytes -= $count;
-        $is_reading = print {$writer} $chunk;
-    }
-    print {$writer} "\0" x $padding;
-    close $writer;
-    return $self->_result($self->_wait($process));
+# Like `run`, for a command whose standard input is the handle `$input`.
+sub run_from ($self, $input, @arguments) {
+    return $self->_result($self->_wait($self->_start({ input => $input }, '--json', @arguments)));
 }
 
 sub _start ($self, $options, @arguments) {

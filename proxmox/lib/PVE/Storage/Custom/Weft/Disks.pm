@@ -121,7 +121,7 @@ sub _describe ($name, $info) {
     };
 }
 
-# Returns the disks in every pool, so that a disk stays listed when an administrator moves it.
+# Returns the disks in every pool that the credential may use, because an administrator may have moved a disk.
 sub list ($self) {
     my @disks;
     for my $info (map { $_->{info} } @{ $self->{weft}->run(qw(volume list)) }) {
@@ -171,28 +171,27 @@ sub activate ($self, $name, $snapshot = undef) {
     return $self->path($name, $snapshot);
 }
 
+# Names only the device, which may belong to a former disk of this name.
 sub deactivate ($self, $name, $snapshot = undef) {
     return if !-l $self->path($name, $snapshot);
-    my $as = '--as=' . $self->_device_name($name, $snapshot);
-    $self->{weft}->run_unless_missing(qw(volume unmap), $self->_contents($name, $snapshot), $as);
+    $self->{weft}->run_unless_missing(qw(volume unmap), $self->_device_name($name, $snapshot));
     return;
 }
 
-# Takes a disk and its snapshots away from this server, and the disk from every other host. A server that has died stays attached
-# otherwise. Returns false if the disk does not exist.
+# Takes a disk and its snapshots away from this server.
 sub _release ($self, $name) {
     my $path = $self->path($name);
     $self->deactivate($name, s/.*@//r) for glob "$path\@*";
     $self->deactivate($name);
-    my $volume = $self->{weft}->run_unless_missing(qw(volume show), $self->_volume($name)) or return 0;
-    for my $host (@{ $volume->{info}{allowed_hosts} }) {
-        $self->{weft}->run_unless_missing(qw(volume detach), $self->_volume($name), '--host=' . checked('NQN', $host, '.+'));
-    }
-    return 1;
+    return;
 }
 
 sub free ($self, $name) {
-    $self->{weft}->run_unless_missing(qw(volume delete --force), $self->_volume($name)) if $self->_release($name);
+    $self->_release($name);
+    my $volume = $self->_volume($name);
+    if (!$self->{weft}->run_unless_missing(qw(volume delete --force), $volume)) {
+        warn "nothing was freed: the volume $volume has gone, or lies in a pool that the credential may not use\n";
+    }
     return;
 }
 
@@ -207,7 +206,7 @@ sub make_template ($self, $name, $new_name) {
     $self->_release($name);
     $self->delete_snapshot($name, $BASE);
     $self->take_snapshot($name, $BASE);
-    $self->{weft}->run(qw(volume rename), $self->_volume($name), $self->_volume($new_name));
+    $self->move($name, $new_name);
     return;
 }
 
@@ -222,10 +221,21 @@ sub delete_snapshot ($self, $name, $snapshot) {
     return;
 }
 
+# Weft reverts only a volume without hosts, and a server that has died is still attached. After a failure the hosts get their
+# access back.
 sub roll_back ($self, $name, $snapshot) {
+    my ($weft, $volume) = ($self->{weft}, $self->_volume($name));
     $self->_release($name);
-    $self->{weft}->run(qw(snapshot revert), $self->_volume($name, $snapshot));
-    return;
+    my @hosts = map { '--host=' . checked('NQN', $_, '.+') } @{ $weft->run(qw(volume show), $volume)->{info}{allowed_hosts} };
+    return if eval {
+        $weft->run_unless_missing(qw(volume detach), $volume, $_) for @hosts;
+        $weft->run(qw(snapshot revert), $self->_volume($name, $snapshot));
+    };
+    my $error = $@ =~ s/\s+\z//r;
+    for my $host (@hosts) {
+        eval { $weft->run(qw(volume attach), $volume, $host) } or $error .= "; to restore access, run `weft volume attach $volume $host`";
+    }
+    die "$error\n";
 }
 
 # Writes the stream `raw+size`: the size as eight little-endian bytes, and then the contents.
@@ -250,7 +260,7 @@ sub read_stream ($self, $input, $name) {
     my $size  = whole_mebibytes($bytes);
     # Without --force, a guest's data that looks like a packed or incomplete image would be refused.
     my @options = (qw(--format=raw --force --no-checksum --block-bytes=512), "--size=$size", $self->_creation_options);
-    $self->{weft}->run_from($input, $bytes, $size - $bytes, qw(volume import -), $self->_volume($name), @options);
+    $self->{weft}->run_from($input, qw(volume import -), $self->_volume($name), "--length=$bytes", @options);
     return;
 }
 
