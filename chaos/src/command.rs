@@ -62,8 +62,8 @@ struct Args {
     /// Instead of random faults, run a rolling upgrade from this older `weft` binary: forward, back and forward again.
     #[arg(long, value_name = "WEFT", conflicts_with_all = ["weft", "minutes"])]
     upgrade_from: Option<PathBuf>,
-    /// Instead of random faults, run this scenario. All but `promises` have seven agents with two drives each, and end by
-    /// losing two more nodes or their drives. Everything is then read back.
+    /// Instead of random faults, run this scenario. All but `promises` and `replication` have seven agents with two drives
+    /// each, and end by losing two more nodes or their drives. Everything is then read back.
     #[arg(long, group = "healing")]
     scenario: Option<Scenario>,
     /// Rounds of the scenario: 1 to 32, and for operator up to 255. Default: one of each of its variants, and for

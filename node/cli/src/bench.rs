@@ -14,7 +14,7 @@ use super::{Result, Session, output};
 /// `weft bench …`
 #[derive(Clone, Debug, Args)]
 pub struct BenchArgs {
-    /// The stage to measure. Default: all stages.
+    /// The stage to measure. Default: all but the stages that run only by name.
     #[arg(ignore_case = true)]
     pub stage: Option<BenchStage>,
     /// For `volume`: its name.
@@ -89,7 +89,7 @@ pub enum BenchStage {
     Services,
     /// A guest through `weft adapter`, beside one through the agent.
     Adapter,
-    /// Six whole agents with aged volumes, at 75 % of the stated capacity: the figures that count. It takes eight minutes, and runs only by name.
+    /// Six whole agents with aged volumes, at 75 % of the stated capacity: the figures that count. Takes up to 20 minutes, and runs only by name.
     Steady,
     /// A volume with a fast tier before QLC or HDDs, on model drives in simulated time. It runs only by name.
     Tiers,
