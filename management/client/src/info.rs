@@ -347,6 +347,8 @@ pub struct VolumeInfo {
     pub snapshots: usize,
     /// For a clone that has not been flattened: its base, as `VOLUME@SNAPSHOT`.
     pub clone_of: Option<String>,
+    /// The name of the volume's replication to or from another site.
+    pub replication: Option<String>,
     /// Whether the volume encrypts what it stores. `protection` tells whether inherited data is encrypted too.
     pub encrypted: bool,
     /// The compression codec for new writes.
@@ -422,6 +424,11 @@ impl VolumeInfo {
                 Some((source, snapshot)) => format!("{}@{}", source.name, snapshot.name),
                 None => format!("{}@{}", base.volume, base.snapshot),
             }),
+            replication: volume
+                .services
+                .replication
+                .as_ref()
+                .map(|record| record.group.clone()),
             encrypted: volume.services.key.is_some(),
             compression: volume.services.compression,
             qos: volume.services.qos,

@@ -284,6 +284,9 @@ pub struct RenamedVolume {
     pub previous_name: String,
     /// The volume's subsystem NQN, which has not changed.
     pub subnqn: Nqn,
+    /// What the caller should also do.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// A volume that was deleted.
@@ -477,6 +480,7 @@ impl Client {
             volume: new_name.to_owned(),
             previous_name: name.to_owned(),
             subnqn: changed.subnqn,
+            warnings: changed.warnings,
         })
     }
 

@@ -94,6 +94,13 @@ impl Client {
         plan.is_judged_by_client = relabelled.is_some();
         let mut warnings = self.execute(plan).await?;
         warnings.extend(ended_backups(&map, volume, &labels, destination));
+        if let Some(new_name) = change.name.as_deref().filter(|new_name| *new_name != name)
+            && volume.services.replication.is_some()
+        {
+            warnings.push(format!(
+                "the other site's copy of {name} keeps its name; rename that copy too, or a failover will find no volume {new_name}"
+            ));
+        }
         let unpinned_from = volume.pinned.filter(|_| change.unpin);
         Ok(ChangedVolume {
             id: volume.id,

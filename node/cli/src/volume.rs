@@ -274,7 +274,9 @@ impl Session {
                     format!("volume {name} resized to {}\n", format_bytes(size))
                 }),
             VolumeCommand::Rename { name, new_name } => {
-                output.one(&client.rename_volume(&name, &new_name).await?, |renamed| {
+                let renamed = client.rename_volume(&name, &new_name).await?;
+                warn(&renamed.warnings);
+                output.one(&renamed, |renamed| {
                     format!("volume {name} renamed to {new_name}; its NQN stays {}\n", renamed.subnqn)
                 });
             }

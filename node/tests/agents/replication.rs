@@ -236,6 +236,15 @@ fn a_replica_follows_a_clone_through_trim_resize_revert_and_recoveries_of_both_s
     assert_eq!(run(south, "volume list").as_array().unwrap().len(), 0);
     run(south, "replication create v --peer north --every 1d");
     expect_copy(north, south, "v");
+    assert_eq!(run(north, "volume show v")["info"]["replication"], "v");
+    for line in ["volume rename v w", "volume rename w v"] {
+        assert!(
+            run(north, line)["warnings"][0]
+                .as_str()
+                .unwrap()
+                .contains("keeps its name")
+        );
+    }
 
     run(north, "snapshot create v@early");
     run(north, "volume resize v --size 16MiB");
