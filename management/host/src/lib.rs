@@ -19,6 +19,8 @@ mod keyring;
 pub mod links;
 pub mod loop_device;
 pub mod mounts;
+#[doc(hidden)]
+pub mod page_cache;
 mod paths;
 mod record;
 mod repair;

@@ -10,7 +10,7 @@ use serde_json::json;
 use weft_client::{ErrorKind, HostAttachment, Reference};
 use weft_common::state_file;
 use weft_host::links::Link;
-use weft_host::{Host, Target, users};
+use weft_host::{Host, Target, page_cache, users};
 use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
@@ -177,7 +177,7 @@ fn subnqn_of(host: &Host, link: &Link) -> anyhow::Result<Option<Nqn>> {
 }
 
 /// Returns the mappings that are in the way: `link` if it has another subsystem, and another name of `wanted`. Refuses if such a
-/// mapping is persistent, or has a device and `may_replace` is false.
+/// mapping is persistent or open, or has a device and `may_replace` is false.
 fn conflicts(
     host: &Host,
     link: &Link,
@@ -191,6 +191,9 @@ fn conflicts(
                 "{problem}; run `weft volume unmap {}` first, or choose the name with --as",
                 other.name()
             );
+        }
+        if let Some(device) = host.device(other.key()) {
+            check_closed(&other, &device)?;
         }
         found.push(other);
         Ok(())
@@ -210,6 +213,22 @@ fn conflicts(
     Ok(found)
 }
 
+/// Removes this machine's device of `wanted`, after this machine has lost its access. With new access the device's waiting
+/// writes would land on contents that have been reverted, or written by another host, since.
+fn drop_outdated_device(host: &Host, wanted: &Subsystem<'_>) -> anyhow::Result<()> {
+    let Some(link) = host.name_of(&wanted.subnqn).and_then(|key| Link::of_key(&key)) else {
+        return Ok(());
+    };
+    disconnect(host, &link).map_err(|error| {
+        anyhow!(
+            "this machine was detached from {}, and its device may have outdated writes: {error:#}; `weft volume unmap {} --force` \
+             drops those writes",
+            wanted.name,
+            link.name()
+        )
+    })
+}
+
 impl Session {
     pub(crate) async fn map_volume(&self, mut args: MapArgs) -> Result<()> {
         let (link, _lock) = args.mapping.locked_link()?;
@@ -224,6 +243,10 @@ impl Session {
         let map = self.client.map().await?;
         let wanted = subsystem_named(&map, name)?;
         let conflicts = conflicts(&host, &link, &wanted, args.replace)?;
+        let own = own_nqn(saved.as_ref().map(|saved| &saved.target))?;
+        if !wanted.hosts.contains(&own) {
+            drop_outdated_device(&host, &wanted)?;
+        }
         if !conflicts.is_empty() {
             self.replace(&host, &conflicts, &wanted, &args).await?;
         }
@@ -231,7 +254,6 @@ impl Session {
         host.check_no_other_user(link.key(), &wanted.subnqn)?;
 
         let saved = saved.map(|saved| saved.target);
-        let own = own_nqn(saved.as_ref())?;
         let former = host.transport(link.key()).or(saved.map(|saved| saved.transport));
         let transport = args.transport.or(former).unwrap_or_default();
         let was_mapped = host.device(link.key()).is_some();
@@ -247,6 +269,7 @@ impl Session {
             target.is_read_only = name.contains('@');
             let device = connect(&host, link.key(), &target, tls_key.as_deref())?;
             link.set(&device)?;
+            page_cache::forget(&device)?;
             Ok((device, target, tls_key))
         }
         .await;
@@ -374,10 +397,23 @@ impl Session {
         if link.name() != name {
             self.check_belongs(&host, &link, name).await?;
         }
+        let mut write_error = None;
         if args.force {
             host.abort(link.key())?;
+        } else if let Some(device) = host.device(link.key()) {
+            check_closed(&link, &device)?;
+            write_error = page_cache::take_write_error(&device);
         }
-        let was_mapped = self.remove_mapping(&host, &link).await?;
+        let removed = self.remove_mapping(&host, &link).await;
+        if let Some(error) = write_error {
+            return Err(anyhow!(
+                "WRITES WERE LOST: cached writes to {} have failed ({error}), and their program was not told; see whether the \
+                 pool is full with `weft health`, and write the data again",
+                link.key()
+            )
+            .into());
+        }
+        let was_mapped = removed?;
         if !was_mapped {
             self.detach_unmapped(&host, &link, name).await?;
         }
