@@ -4,6 +4,7 @@
 
 use v5.36;
 
+use Cwd          ();
 use Scalar::Util qw(tainted);
 use Test::More;
 use TestCluster qw(weft fails_with slurp write_at read_at);
@@ -72,6 +73,7 @@ subtest 'bad input is refused' => sub {
     fails_with(qr/no name of a Weft disk/, sub { $plugin->path($scfg, $_, 'fast') }, 'name')
         for ('../sda', 'vm-100-a/../b', "vm-100-a\n", 'vm-100-a@b');
     fails_with(qr/no pool 'none'/, sub { storage('slow', pool => 'none') }, 'pool');
+    fails_with(qr/exceeds the .* free/, sub { $plugin->alloc_image(@in, 100, 'raw', undef, 8 << 20) }, 'too large');
     fails_with(qr/cannot shrink/, sub { $plugin->volume_resize(@of, 'vm-100-disk-0', $MIB, 0) }, 'shrinking');
 };
 
@@ -146,7 +148,11 @@ subtest 'a name never leads to a former disk' => sub {
 };
 
 subtest 'linked clones outlive their template' => sub {
+    weft(qw(volume attach pve.vm-300-disk-1), "--host=$GHOST");
     my $template = $plugin->create_base(@in, 'vm-300-disk-1');
+    is_deeply(info($template)->{allowed_hosts}, [], 'no server can write the volume');
+    # As after a restore or a failover.
+    weft(qw(snapshot delete), 'pve.base-300-disk-1@pve.template');
     is($template, 'base-300-disk-1', 'template');
     ok($plugin->volume_has_feature($scfg, 'clone', 'fast', $template, undef), 'it can be cloned');
     fails_with(qr/not permitted|Read-only/, sub { write_at(active($template), 0, 'x') }, 'and not written');
@@ -227,6 +233,37 @@ subtest 'a command for one volume leaves the device of another volume alone' => 
     fails_with(qr/belongs to pve.vm-701-disk-0/, sub { weft(qw(volume unmap --force), @other) }, 'unmap');
     fails_with(qr/\Q$GHOST/, sub { weft(qw(volume map --replace --attach=fuse), @other) }, 'a refused map');
     is(read_at($path, 0, 5), 'stays', 'the device');
+};
+
+subtest 'a device that stayed open neither shows nor writes outdated contents' => sub {
+    my $name = $plugin->alloc_image(@in, 800, 'raw', undef, 1024);
+    my $path = active($name);
+    write_at($path, 0, 'monday');
+    $plugin->volume_snapshot(@of, $name, 'monday');
+    open my $holder, '+<', $path or die "$path: $!\n";    ## no critic (RequireBriefOpen)
+    is(read_at($path, 0, 6), 'monday', 'cached');
+    # Like another server's write, a write to the loop device's file passes the cache by.
+    my ($file) = slurp('/sys/block/' . (Cwd::realpath($path) =~ s{.*/}{}r) . '/loop/backing_file') =~ /(.+)/;
+    write_at($file, 0, 'friday' . "\0" x 506);
+    is(read_at(active($name), 0, 6), 'friday', 'an activation drops the cache');
+    syswrite $holder, 'undone';
+    my ($host) = info($name)->{allowed_hosts}[0] =~ /(.+)/;
+    weft(qw(volume detach), "pve.$name", "--host=$host");
+    weft(qw(snapshot revert), "pve.$name\@monday");
+    fails_with(qr/outdated writes/, sub { active($name) }, 'an activation after a rollback elsewhere');
+    fails_with(qr/in use/, sub { weft(qw(volume unmap --force), "fast.$name") }, 'the writes are dropped');
+    close $holder;
+    is(read_at(active($name), 0, 6), 'monday', 'the rollback stays');
+};
+
+subtest 'a copy into a pool that fills up is reported' => sub {
+    my $name = $plugin->alloc_image('fast', { %{$scfg}, 'weft-oversize' => 1 }, 900, 'raw', undef, 8 << 20);
+    my $path = active($name);
+    weft(qw(pool set default --quota=1MiB));
+    is(system('dd', 'if=/dev/urandom', "of=$path", qw(bs=1M count=256 status=none)), 0, 'the copy notices nothing');
+    fails_with(qr/WRITES WERE LOST/, sub { $plugin->deactivate_volume(@in, $name) }, 'the deactivation');
+    weft(qw(pool set default --quota=1TiB));
+    $plugin->free_image(@in, $name);
 };
 
 subtest 'a server with a secret reads that secret from its own file' => sub {

@@ -69,12 +69,13 @@ sub properties (@) {
         $choice->('weft-attach',      'How disks become block devices. Default: kernel.', qw(kernel fuse)),
         $choice->('weft-transport',   'The transport to the agents. Default: tcp.',       qw(tcp rdma)),
         'weft-encrypt' => { type => 'boolean', description => 'Encrypt new disks.' },
+        'weft-oversize' => { type => 'boolean', description => q{Allow a new disk that is larger than the pool's free space.} },
     };
 }
 
 sub options (@) {
     my @optional = qw(nodes disable content shared bwlimit pool);
-    push @optional, map { "weft-$_" } qw(credential ec compression encrypt attach transport);
+    push @optional, map { "weft-$_" } qw(credential ec compression encrypt oversize attach transport);
     return {
         'weft-cluster' => {},
         'weft-prefix'  => { optional => 1, fixed => 1 },
@@ -167,6 +168,7 @@ sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $name, $kibibytes, @) 
     my $disks = _disks($storeid, $scfg);
     $name ||= $class->find_free_diskname($storeid, $scfg, $vmid, 'raw');
     _check_owner($name, $vmid);
+    $disks->check_room($kibibytes * 1024) if !$scfg->{'weft-oversize'};
     $disks->create($name, $kibibytes * 1024);
     return (_parse($name))[0];
 }

@@ -72,9 +72,15 @@ sub _volume ($self, $name, $snapshot = undef) {
     return "$self->{'weft-prefix'}." . (parse($name))[0] . _suffix($snapshot);
 }
 
-# Like `_volume`, but a template's disk is its read-only snapshot.
-sub _contents ($self, $name, $snapshot) {
-    return $self->_volume($name, length $snapshot ? $snapshot : (parse($name))[2] ? $BASE : undef);
+# Like `_volume`, but a template's disk is its read-only snapshot. A restored or promoted template gets that snapshot here.
+sub _contents ($self, $name, $snapshot = undef) {
+    return $self->_volume($name, $snapshot) if length $snapshot || !(parse($name))[2];
+    if (!$self->snapshots($name)->{$BASE} && !eval { $self->take_snapshot($name, $BASE); 1 }) {
+        my $error = $@ =~ s/\s+\z//r;
+        # Another server may have been quicker.
+        $self->snapshots($name)->{$BASE} or die "$error\n";
+    }
+    return $self->_volume($name, $BASE);
 }
 
 sub _device_name ($self, $name, $snapshot) {
@@ -106,6 +112,16 @@ sub space ($self) {
     my $free = number($pool->{free_for_hosts_bytes});
     my $used = number($pool->{stored_bytes});
     return ($free + $used, $free, $used);
+}
+
+# Proxmox copies a stopped guest's disk through the page cache, and never syncs. So it would not notice that the pool fills up,
+# and might delete the source.
+sub check_room ($self, $bytes) {
+    my (undef, $free) = $self->space;
+    return if $bytes <= $free;
+    my ($wanted_mib, $free_mib) = (whole_mebibytes($bytes) / $MIB, int $free / $MIB);
+    die "a disk of $wanted_mib MiB exceeds the $free_mib MiB that are free in pool $self->{pool}; create a smaller disk and resize "
+        . "it, or run `pvesm set $self->{storeid} --weft-oversize 1`\n";
 }
 
 sub identity ($self) {
@@ -150,7 +166,7 @@ sub create ($self, $name, $bytes) {
 }
 
 sub clone ($self, $template, $name) {
-    $self->{weft}->run(qw(volume clone), $self->_volume($template, $BASE), $self->_volume($name), $self->_creation_options);
+    $self->{weft}->run(qw(volume clone), $self->_contents($template), $self->_volume($name), $self->_creation_options);
     return;
 }
 
@@ -195,18 +211,35 @@ sub free ($self, $name) {
     return;
 }
 
+# Returns the options that name the attached hosts of a disk.
+sub _hosts ($self, $name) {
+    my $info = $self->{weft}->run(qw(volume show), $self->_volume($name))->{info};
+    return map { '--host=' . checked('NQN', $_, '.+') } @{ $info->{allowed_hosts} };
+}
+
+# A replica keeps its name, under which the second site would give the disk to the former guest.
+sub _check_not_replicated ($self, $name) {
+    if ($self->{weft}->run(qw(volume show), $self->_volume($name))->{info}{replication}) {
+        die "disk $name is replicated, so it must keep its name; end its replication at both sites first\n";
+    }
+    return;
+}
+
 sub move ($self, $name, $new_name) {
+    $self->_check_not_replicated($name);
     $self->_release($name);
     $self->{weft}->run(qw(volume rename), $self->_volume($name), $self->_volume($new_name));
     return;
 }
 
-# The rename comes last, so that an interrupted call can be repeated.
+# The snapshot comes before the rename, so that an interrupted call can be repeated.
 sub make_template ($self, $name, $new_name) {
+    $self->_check_not_replicated($name);
     $self->_release($name);
     $self->delete_snapshot($name, $BASE);
     $self->take_snapshot($name, $BASE);
     $self->move($name, $new_name);
+    $self->{weft}->run_unless_missing(qw(volume detach), $self->_volume($new_name), $_) for $self->_hosts($new_name);
     return;
 }
 
@@ -226,7 +259,7 @@ sub delete_snapshot ($self, $name, $snapshot) {
 sub roll_back ($self, $name, $snapshot) {
     my ($weft, $volume) = ($self->{weft}, $self->_volume($name));
     $self->_release($name);
-    my @hosts = map { '--host=' . checked('NQN', $_, '.+') } @{ $weft->run(qw(volume show), $volume)->{info}{allowed_hosts} };
+    my @hosts = $self->_hosts($name);
     return if eval {
         $weft->run_unless_missing(qw(volume detach), $volume, $_) for @hosts;
         $weft->run(qw(snapshot revert), $self->_volume($name, $snapshot));
