@@ -273,7 +273,10 @@ impl Run {
         std::thread::sleep(FAULT_TIME);
         self.sites.heal()?;
         command.wait()?;
-        self.sites.at_primary(&format!("replication demote {GROUP}"))?;
+        // After a promotion the former primary may already follow, and then has nothing to demote.
+        if step == Step::Demoted {
+            self.sites.at_primary(&format!("replication demote {GROUP}"))?;
+        }
         self.sites.at_replica(&format!("replication promote {GROUP}"))?;
         self.sites.check_closed_to_hosts(primary)?;
         let all = self.history.acknowledged();
