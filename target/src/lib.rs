@@ -22,7 +22,7 @@
 //! completes only when nothing of the preempted host is in execution. What it does not do: TLS, namespace
 //! management, metadata and protection information.
 //!
-//! Everything runs on one `LocalRuntime`: nothing is shared with other threads.
+//! A target runs on one `LocalRuntime`. A volume's `SharedReservations` are shared with other threads.
 
 pub mod accept;
 mod admission;

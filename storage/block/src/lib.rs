@@ -9,7 +9,7 @@
 //! # The contract
 //!
 //! 1. **One thread.** A handle belongs to one `current_thread` runtime; futures are not `Send`. Only
-//!    zoned drives and jobs share locks with other threads.
+//!    zoned drives, jobs and drives without io_uring share locks with other threads.
 //! 2. **Buffers are reference-counted.** A write takes a scatter list of [`Bytes`], and the device clones the buffers that it
 //!    keeps. A read returns `Bytes`, which may refer to the data where it already is (memory, a receive buffer) without a
 //!    copy. The kernel or a peer may hold a buffer after the future is dropped, so a plain slice would be unsound.
