@@ -12,12 +12,14 @@ from cinder.volume import configuration, driver, volume_utils
 from oslo_config import cfg
 from oslo_log import log
 
-from weft_cinder import access, deletion, geometry, manageable, protection, sparse, specs
+from weft_cinder import access, deletion, geometry, manageable, migration, protection, sparse, specs
 from weft_cinder.client import GIB, ApiError, Client, Json, path
 
 LOG = log.getLogger(__name__)
 
 PROJECT_LABEL = "project"
+#: The key in a volume's metadata that says that the QoS specs of the volume's type are not in force.
+QOS_PROBLEM_KEY = "weft_qos_problem"
 
 OPTIONS = [
     cfg.ListOpt("weft_api_urls", default=[], help="URLs of the management listeners of some agents."),
@@ -51,6 +53,14 @@ def _host(connector: Json) -> str:
     if (host := access.host_of(connector)) is None:
         raise exception.InvalidConnectorException(missing=f"nqn, which begins with 'nqn.': {connector.get('nqn')!r}")
     return host
+
+
+def _set_qos_problem(volume: Volume, problem: str | None) -> None:
+    """Show a problem among the volume's properties, or remove the problem."""
+    if volume.metadata.get(QOS_PROBLEM_KEY) != problem:
+        others = {key: value for key, value in volume.metadata.items() if key != QOS_PROBLEM_KEY}
+        volume.metadata = others | ({QOS_PROBLEM_KEY: problem} if problem else {})
+        volume.save()
 
 
 class WeftDriver(driver.VolumeDriver):
@@ -175,10 +185,26 @@ class WeftDriver(driver.VolumeDriver):
 
     @_translated()
     def create_volume(self, volume: Volume) -> Json | None:
+        if volume.is_migration_target():
+            migration.check(self._api, migration.source_of(volume), keeps_labels=True)
         wanted = specs.of_new(volume)
         wanted["block_bytes"] = geometry.block_bytes(volume, wanted.get("block_bytes"))
         self._create(volume, wanted)
         return None if volume.is_migration_target() else self._geometry(wanted["block_bytes"])
+
+    @_translated()
+    def before_volume_copy(self, context: object, src_vol: Volume, dest_vol: Volume, remote: str | None = None) -> None:
+        """Cinder calls this on the source's back end, before it migrates a detached volume to any back end."""
+        is_in_cluster = self._api.find("GET", path("volumes", dest_vol.name)) is not None
+        migration.check(self._api, src_vol, keeps_labels=is_in_cluster)
+
+    @_translated()
+    def update_migrated_volume(
+        self, ctxt: object, volume: Volume, new_volume: Volume, original_volume_status: str
+    ) -> Json:
+        """Cinder calls this on the target's back end after the copy, and keeps the source if this fails."""
+        migration.copy_labels(self._api, volume, new_volume)
+        return {"_name_id": new_volume.name_id, "provider_location": new_volume.provider_location}
 
     @_translated()
     def create_volume_from_snapshot(self, volume: Volume, snapshot: Snapshot) -> Json:
@@ -222,6 +248,9 @@ class WeftDriver(driver.VolumeDriver):
             if isinstance(error, ApiError) and error.status not in (400, 403, 409):
                 raise
             LOG.error("Volume %s keeps its limits, because those of its type are refused: %s", volume.name, error)
+            _set_qos_problem(volume, "the type's QoS specs are refused, so former limits apply; see Cinder's log")
+        else:
+            _set_qos_problem(volume, None)
 
     @_translated()
     def retype(self, context: object, volume: Volume, new_type: VolumeType, diff: Json, host: Json) -> bool:
@@ -262,6 +291,7 @@ class WeftDriver(driver.VolumeDriver):
                 raise
             LOG.warning("The type of volume %s cannot be changed in place: %s.", volume.name, error)
             return False
+        _set_qos_problem(volume, None)
         return True
 
     def _protect(self, info: Json, ec: str, no_flatten: bool) -> None:

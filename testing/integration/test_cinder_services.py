@@ -1,6 +1,7 @@
 """The Cinder driver behind Cinder's API, scheduler and volume service, against a secure cluster."""
 
 import os
+import re
 import socket
 from concurrent.futures import ThreadPoolExecutor
 
@@ -23,7 +24,7 @@ shared_cluster = pytest.fixture(scope="module", name="shared_cluster")(conftest.
 @pytest.fixture(scope="module")
 def shared_cloud(shared_cluster):
     assert [name for _, name in socket.if_nameindex()] == ["lo"], "run these tests with .ci/full"
-    shared_cluster.form()
+    shared_cluster.form(api=f'[[api.repository]]\nname = "r"\nlocation = "{shared_cluster.directory}/scheduled"')
     cloud = Cloud(shared_cluster)
     try:
         cloud.start()
@@ -274,6 +275,12 @@ def test_later_qos_specs_apply_at_the_next_attach_and_bad_ones_keep_the_volume_u
         cloud.attach(volume, HOST)
         assert (cloud.hosts(volume), cloud.info(volume)["qos"]["max_iops"]) == ([HOST], iops)
         assert (f"Volume volume-{volume} keeps its limits" in cloud.log()) == (iops == 0)
+        assert ("weft_qos_problem" in cloud.settled(volume)["metadata"]) == (iops == 0)
+    refused = cloud.create(cloud.volume_type())
+    cloud.associate(cloud.settled(refused)["volume_type_id"], {"total_iops_sec": 5})
+    assert "weft_qos_problem" in cloud.act(refused, "os-extend", new_size=2)["metadata"]
+    assert cloud.retype(refused, cloud.volume_type())
+    assert cloud.settled(refused)["metadata"] == {}
     # Cinder makes a temporary clone of the volume's type for this, as it does for a backup.
     cloud.act(volume, "os-reset_status", status="available", attach_status="detached")
     assert cloud.act(volume, "os-reimage", image_id=cloud.snapshot(volume))["status"] == "available"
@@ -319,6 +326,34 @@ def test_a_retype_that_migrates_copies_sparsely_and_keeps_the_block_size(cloud):
     assert f"Volume {info['name']} already managed" in cloud.log()
     assert cloud.delete(volume) == "gone"
     assert cloud.names() == set()
+
+
+def test_a_migration_keeps_labels_and_is_refused_if_it_would_drop_a_schedule(cloud):
+    volume = cloud.create()
+    name, weft = cloud.name(volume), cloud.cluster.weft
+    weft("volume", "set", name, "--label", "plan=hourly")
+    weft("snapshot", "schedule", "set", "--selector", "plan=hourly", "--every", "1h", "--keep", "2")
+    weft("snapshot", "schedule", "set", name, "--every", "1d", "--keep", "2")
+    weft("backup", "schedule", "set", name, "-r", "r", "--every", "1d", "--keep", "2")
+    weft("volume", "move", name, "--to", cloud.info(volume)["owner"])
+    mirrored = cloud.volume_type(ec="1+1")
+    assert not cloud.retype(volume, mirrored, "on-demand")
+    assert [item["name"] for item in cloud.weft.items("/volumes")] == [name]
+    removals = re.findall(r"\(`weft (.*?)`\)", re.findall(f"volume {name} would drop .*", cloud.log())[0])
+    assert len(removals) == 3
+
+    # The first way out keeps the volume.
+    assert f"`weft volume set {name} --ec K+M`" in cloud.log()
+    weft("volume", "set", name, "--ec", "1+1")
+    assert cloud.retype(volume, mirrored, "on-demand")
+    assert cloud.name(volume) == name
+
+    for removal in removals:
+        weft(*removal.split())
+    assert cloud.retype(volume, cloud.volume_type(ec="2+1"), "on-demand")
+    assert cloud.name(volume) != name
+    schedules = cloud.weft.items(path("volumes", cloud.name(volume), "schedules"))
+    assert [schedule["selector"] for schedule in schedules] == ["plan=hourly"]
 
 
 def test_a_migration_to_less_parity_leaves_a_clone_its_protection(cloud: Cloud) -> None:
