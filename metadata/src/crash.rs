@@ -44,6 +44,7 @@ fn command(index: u64) -> Command {
             authentication_key: [2; 32],
             fencing_host_id: HostId([3; 16]),
             fencing_key: 4,
+            absences: Vec::new(),
             generation: 0,
             settings: Settings::default(),
         });

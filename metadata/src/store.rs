@@ -413,6 +413,7 @@ mod tests {
             authentication_key: [2; 32],
             fencing_host_id: weft_proto::id::HostId([3; 16]),
             fencing_key: 4,
+            absences: Vec::new(),
             generation: 0,
             settings: weft_state::map::Settings::default(),
         };

@@ -143,6 +143,7 @@ impl Cluster {
             authentication_key: [9; 32],
             fencing_host_id: HostId([0xfe; 16]),
             fencing_key: 0xfe,
+            absences: Vec::new(),
             generation: 0,
             settings: ClusterSettings::default(),
         }));

@@ -309,6 +309,7 @@ fn plan(
             .filter(|id| !is_kept(id))
             .map(|id| format!("v{id}"))
             .collect(),
+        rewind: BTreeSet::new(),
         block_bytes: Default::default(),
         nqn_of: |_, name| {
             format!("nqn.2026-01.org.example:{name}")

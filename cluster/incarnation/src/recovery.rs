@@ -6,6 +6,7 @@
 //! ```
 
 mod placing;
+mod returned;
 mod roots;
 mod scanning;
 mod topology;
@@ -98,6 +99,8 @@ pub struct Survey {
 pub struct Choices {
     /// Volumes to leave out, by name or ID.
     pub without: BTreeSet<String>,
+    /// Volumes to restore as they were before an earlier recovery that lacked drives, by name or ID.
+    pub rewind: BTreeSet<String>,
     /// Block sizes of volumes whose roots have none, by name. The empty name stands for all others.
     pub block_bytes: BTreeMap<String, u32>,
     /// Returns the NQN of a volume whose root has none.
@@ -144,6 +147,10 @@ pub struct Plan {
     pub deleted: BTreeSet<VolumeId>,
     /// The names of the drives that the cluster had and that were not found.
     pub missing_drives: Vec<String>,
+    /// The names of the drives that an earlier recovery did not find, and that were found now.
+    pub returned_drives: Vec<String>,
+    /// The volumes of [`Choices::rewind`] that could be rewound.
+    pub rewound: BTreeSet<VolumeId>,
     /// Whether the missing servers may have kept running alone, and so may hold volumes that are not among the findings.
     pub may_lack_volumes: bool,
     /// The ID of each drive that was found.
@@ -202,14 +209,24 @@ fn attempt<'a>(
             .values()
             .map(|set| set.next_band)
             .fold(next.band, u64::max);
+        for absence in &topology.catalog.cluster.absences {
+            next.band = next.band.max(absence.first_band.0);
+            next.volume = next.volume.max(absence.unknown.end.0);
+        }
         raise_above(&mut next, &scanned);
         let (mut findings, mut deleted) = (Vec::new(), BTreeSet::new());
         let mut chosen: BTreeMap<VolumeId, Chosen> = BTreeMap::new();
         let mut drafts = Vec::new();
-        let ids: BTreeSet<VolumeId> = scanned.keys().chain(&topology.catalog.volumes).copied().collect();
+        let expected = topology
+            .catalog
+            .volumes
+            .iter()
+            .chain(topology.returned.lost_volumes());
+        let expected = BTreeSet::from_iter(expected.copied());
+        let ids = BTreeSet::from_iter(scanned.keys().chain(&expected).copied());
         // Newest first: of two volumes with one name, the older was deleted.
         for id in ids.into_iter().rev() {
-            if topology.catalog.has_deleted(id) {
+            if topology.catalog.has_deleted(id) && !topology.returned.may_bring_back(id) {
                 deleted.insert(id);
                 continue;
             }
@@ -223,13 +240,16 @@ fn attempt<'a>(
             };
             let newest = roots::newest(&env, survey, &topology, scanned.get(&id), partial).await;
             let found = match newest {
-                Ok(newest) => examine(&*env, &topology, choices, &chosen, newest, &mut finding),
+                Ok(newest) => {
+                    let newest = returned::review(&env, survey, &topology, choices, &scanned, newest).await;
+                    examine(&*env, &topology, choices, &chosen, newest, &mut finding)
+                }
                 Err(reason) => {
                     finding.worsen(Verdict::Lost, reason);
                     None
                 }
             };
-            if !topology.catalog.volumes.contains(&id) {
+            if !expected.contains(&id) {
                 finding
                     .notes
                     .push("no record says that it still existed, so it may be a deleted volume".into());
@@ -249,6 +269,8 @@ fn attempt<'a>(
                 check_missing(&topology, found, &drafts, finding);
             }
         }
+        // A volume that is doubtful only because of its base or store is whole once that base or store is whole.
+        returned::record_absence(&mut topology, &next, &findings, &chosen);
         check_stores(&chosen, &mut findings);
         check_bases(&chosen, &mut findings);
         let doubtful = findings
@@ -467,12 +489,20 @@ fn finish(
         mut catalog,
         missing,
         ids,
+        returned,
         ..
     } = topology;
     catalog.parity.clear();
     catalog.evacuated.clear();
     let names = catalog.drives.iter().filter(|drive| missing.contains(&drive.id));
     let missing_drives = names.map(|drive| drive.name.clone()).collect();
+    let names = catalog
+        .drives
+        .iter()
+        .filter(|drive| returned.drives.contains(&drive.uuid));
+    let returned_drives = names.map(|drive| drive.name.clone()).collect();
+    let rewound = chosen.iter().filter(|(_, volume)| volume.newest.is_rewound);
+    let rewound = rewound.map(|(id, _)| *id).collect();
     let cluster = catalog.cluster.clone();
     let mut commands = vec![RecoveryCommand::RestoreCluster(Box::new(RestoredCluster {
         catalog,
@@ -522,6 +552,8 @@ fn finish(
         findings,
         deleted,
         missing_drives,
+        returned_drives,
+        rewound,
         may_lack_volumes,
         drive_ids: ids,
         commands: commands

@@ -168,6 +168,10 @@ pub struct Cluster {
     /// Counts recoveries from the drives.
     #[serde(default)]
     pub generation: u64,
+    /// The drives that recoveries did not find, oldest recovery first.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub absences: Vec<crate::recovery::Absence>,
 }
 
 impl Cluster {

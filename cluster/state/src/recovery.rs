@@ -1,5 +1,6 @@
 //! Noticing that the state is older than the drives, and restoring it from them (`docs/design/recovery.md`).
 
+mod absence;
 mod catalog;
 mod restore;
 #[cfg(test)]
@@ -16,6 +17,8 @@ use crate::command::DriveCommand;
 use crate::events::Sender;
 use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply, invalid};
 
+#[doc(hidden)]
+pub use absence::{Absence, DriveIdentity};
 pub use catalog::{Catalog, CatalogDrive, CatalogNode, VolumeRecord};
 pub use restore::{RestoredCluster, RestoredVolume};
 

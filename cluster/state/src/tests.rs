@@ -222,6 +222,7 @@ pub(crate) fn init() -> Command {
         authentication_key: [2; 32],
         fencing_host_id: HostId([3; 16]),
         fencing_key: 4,
+        absences: Vec::new(),
         generation: 0,
         settings: Settings::default(),
     })

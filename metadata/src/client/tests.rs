@@ -110,6 +110,7 @@ fn a_node_that_is_gone_is_not_asked_any_more() {
         authentication_key: [2; 32],
         fencing_host_id: HostId([3; 16]),
         fencing_key: 4,
+        absences: Vec::new(),
         generation: 0,
         settings: Settings::default(),
     }));

@@ -286,6 +286,7 @@ fn identity(id: ClusterId, voters: u8) -> ClusterIdentity {
         authentication_key: [2; 32],
         fencing_host_id: HostId([3; 16]),
         fencing_key: 4,
+        absences: Vec::new(),
         generation: 0,
         settings: Settings {
             voters,

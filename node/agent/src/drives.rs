@@ -1,7 +1,7 @@
 //! The drives that an agent uses: its own, those of other nodes, and external NVMe/TCP namespaces.
 //!
 //! - [`opening`]: opens the local drives at startup, wherever [`finder`] finds them; [`provisioning`]: adds drives to the cluster;
-//! - [`in_use`]: refuses to overwrite a drive that has another user;
+//! - [`in_use`]: refuses to overwrite a drive that has another user; [`absent`]: or whose data a recovery lacked;
 //! - [`set`]: the data plane's drives, of which [`lifecycle`] has the local ones and [`remote`] the others;
 //! - [`records`]: their entries in the metadata; [`local_fence`]: fences dead incarnations on local drives;
 //! - [`claims`]: tells a drive that was moved here from a copy;
@@ -16,6 +16,7 @@
 //! - [`in_doubt`]: notices writes of unknown outcome to an external drive;
 //! - [`external`]: the fencing test that an external namespace must pass; [`external_fence`]: fences on it.
 
+mod absent;
 mod catalog;
 pub mod check;
 mod claims;
@@ -47,4 +48,4 @@ pub(super) mod survey;
 mod target_names;
 #[cfg(test)]
 mod tests;
-mod upkeep;
+pub(crate) mod upkeep;

@@ -33,6 +33,9 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the command waits for the volumes to be served, after the last one that was.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Replaces [`OPEN_TIMEOUT`] if all remaining volumes have lost data. Such a volume may never open.
+const LOST_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// How far clocks may differ while new certificates are issued. Far below their lifetime, and above any time zone.
 const SKEW_DAYS_MAX: u64 = 2;
 
@@ -184,7 +187,7 @@ fn compare_clocks<'a>(own: u64, clocks: impl Iterator<Item = (&'a str, u64)>) ->
 /// Waits until every volume is served or lost. Returns the names of those that do not serve all their data.
 pub async fn wait_until_served(client: &Client) -> Result<Vec<String>, Error> {
     let mut fewest = usize::MAX;
-    let mut deadline = Instant::now();
+    let mut progressed = Instant::now();
     loop {
         // The map also has the stores and the trash.
         let map = client.map().await?;
@@ -199,9 +202,17 @@ pub async fn wait_until_served(client: &Client) -> Result<Vec<String>, Error> {
         let names = BTreeMap::from_iter(unserved.map(|volume| (volume.id, volume.name.clone())));
         if names.len() < fewest {
             fewest = names.len();
-            deadline = Instant::now() + OPEN_TIMEOUT;
+            progressed = Instant::now();
         }
-        if is_final || Instant::now() >= deadline {
+        let lost = impaired
+            .iter()
+            .filter(|details| details.health == Some(VolumeHealth::Lost));
+        let timeout = if lost.count() == names.len() {
+            LOST_TIMEOUT
+        } else {
+            OPEN_TIMEOUT
+        };
+        if is_final || progressed.elapsed() >= timeout {
             return Ok(names.into_values().collect());
         }
         tokio::time::sleep(POLL_INTERVAL).await;

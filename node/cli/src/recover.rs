@@ -25,10 +25,10 @@ pub(crate) struct RecoverArgs {
     /// Do not ask for confirmation.
     #[arg(long, conflicts_with = "dry_run")]
     pub(crate) yes: bool,
-    /// Go on although acknowledged writes may be lost: restore doubtful volumes as they are, and give up lost ones.
+    /// Go on although acknowledged writes may be lost: restore doubtful volumes as they are, and give up lost volumes.
     #[arg(long)]
     pub(crate) accept_loss: bool,
-    /// Make the recovered cluster secure even if it was open. A secure one stays secure without this.
+    /// Make the recovered cluster secure even if the cluster was open. A secure cluster stays secure without this flag.
     #[arg(long)]
     pub(crate) secure: bool,
     /// Read every block of every drive, and not only what was written recently. That takes hours on large drives.
@@ -37,11 +37,15 @@ pub(crate) struct RecoverArgs {
     /// Leave a volume out, by name or ID. Its space is reused. May be repeated.
     #[arg(long, value_name = "VOLUME")]
     pub(crate) without: Vec<String>,
-    /// The block size, 512 or 4096, of volumes that were last written below cluster level 3: of one, or of all others.
+    /// Restore a volume as it was before an earlier recovery that lacked drives which have returned now. The writes since
+    /// that recovery are lost. May be repeated.
+    #[arg(long, value_name = "VOLUME")]
+    pub(crate) rewind: Vec<String>,
+    /// The block size, 512 or 4096, of volumes that were last written below cluster level 3: of the named volume, or of all other volumes.
     /// May be repeated.
     #[arg(long, value_name = "[VOLUME=]BYTES", value_parser = parse_block_size)]
     pub(crate) block_size: Vec<(String, u32)>,
-    /// File with the DH-HMAC-CHAP host secret of an external target: of one drive's, or of all others that had one. May
+    /// File with the DH-HMAC-CHAP host secret of an external target: for the named drive, or for all other targets that had a secret. May
     /// be repeated.
     #[arg(long, value_name = "[DRIVE=]FILE")]
     pub(crate) dhchap_secret_file: Vec<String>,
@@ -78,6 +82,8 @@ struct Report {
     nodes: Vec<String>,
     drives_found: usize,
     missing_drives: Vec<String>,
+    /// The drives that an earlier recovery did not find, and that take part now.
+    returned_drives: Vec<String>,
     skipped: Vec<String>,
     volumes: Vec<VolumeReport>,
     deleted_volumes: Vec<String>,
@@ -115,8 +121,17 @@ pub(super) async fn run(
     let mut site = Site::find(client, addresses).await?;
     site.given_secrets = secrets;
     site.scans_everything = args.full_scan;
-    if let Some(working) = site.working_agent() {
-        return finish_interrupted(output, &site, working, args.dry_run).await;
+    if let Some(working) = site.working_agent().map(str::to_owned) {
+        if !args.dry_run && finish_interrupted(output, &site, &working).await? {
+            return Ok(());
+        }
+        if !site.has_returned_drives().await? {
+            let message = format!(
+                "the cluster at {working} has a leader and current metadata, so it needs no recovery; a server that has lost \
+                 its data directory comes back with `weft join`"
+            );
+            return Err(Failure::Error(Exit::Refused, message));
+        }
     }
     if args.secure || site.was_secure() {
         site.check_clocks()?;
@@ -124,6 +139,7 @@ pub(super) async fn run(
     site.open_drives().await?;
     let choices = Choices {
         without: args.without.iter().cloned().collect(),
+        rewind: args.rewind.iter().cloned().collect(),
         block_bytes: args.block_size.iter().cloned().collect(),
         nqn_of: view::volume_subnqn,
     };
@@ -135,6 +151,7 @@ pub(super) async fn run(
     );
     let mut plan = site.plan(&choices, &bar).await?;
     check_names(&args, &plan)?;
+    check_rewound(&args, &plan)?;
     let mut report = Report::new(&site, &plan, args.accept_loss);
     if args.dry_run || report.obstacle.is_some() {
         output.one(&report, Report::text);
@@ -214,24 +231,43 @@ fn read_secrets(args: &RecoverArgs) -> Result<GivenSecrets> {
     Ok(given)
 }
 
-/// A working cluster needs no recovery, but one that was interrupted may still have agents to join.
-async fn finish_interrupted(output: Output, site: &Site, working: &str, dry_run: bool) -> Result<()> {
-    let joined = match dry_run {
-        true => Vec::new(),
-        false => site.join_prepared(working).await?,
-    };
+/// Joins the agents that an interrupted recovery has left outside the working cluster. Returns whether there were any.
+async fn finish_interrupted(output: Output, site: &Site, working: &str) -> Result<bool> {
+    let joined = site.join_prepared(working).await?;
     if joined.is_empty() {
-        let message = format!(
-            "the cluster at {working} has a leader and current metadata, so it needs no recovery; a server that has lost \
-             its data directory comes back with `weft join`"
-        );
-        return Err(Failure::Error(Exit::Refused, message));
+        return Ok(false);
     }
     let result = serde_json::json!({ "recovered": true, "joined": joined });
     output.one(&result, |_| {
         format!("finished an interrupted recovery: {} joined\n", joined.join(", "))
     });
+    Ok(true)
+}
+
+/// Refuses a plan that keeps the present contents of a volume that `--rewind` names.
+fn check_rewound(args: &RecoverArgs, plan: &Plan) -> Result<()> {
+    for name in &args.rewind {
+        let mut findings = plan.findings.iter();
+        let Some(finding) = findings.find(|finding| finding.name == *name || finding.id.to_string() == *name)
+        else {
+            return Err(no_such_volume(name));
+        };
+        if !plan.rewound.contains(&finding.id) {
+            let reason = if finding.notes.is_empty() {
+                "no drive has returned for lack of which an earlier recovery found it doubtful".to_owned()
+            } else {
+                finding.notes.join("; ")
+            };
+            let message = format!("--rewind {name} is not possible: {reason}");
+            return Err(Failure::Error(Exit::Refused, message));
+        }
+    }
     Ok(())
+}
+
+fn no_such_volume(name: &str) -> Failure {
+    let message = format!("no volume {name:?} was found on the drives; `weft recover --dry-run` lists them");
+    Failure::Error(Exit::NotFound, message)
 }
 
 /// A misspelt name would restore a volume that was to be left out, or give one the wrong block size.
@@ -255,10 +291,7 @@ fn check_names(args: &RecoverArgs, plan: &Plan) -> Result<()> {
         .find(|name| !is_found(name))
     {
         None => Ok(()),
-        Some(name) => Err(Failure::Error(
-            Exit::NotFound,
-            format!("no volume {name:?} was found on the drives; `weft recover --dry-run` lists them"),
-        )),
+        Some(name) => Err(no_such_volume(name)),
     }
 }
 
@@ -298,6 +331,7 @@ impl Report {
             nodes: site.node_names(),
             drives_found: plan.drive_ids.len(),
             missing_drives: plan.missing_drives.clone(),
+            returned_drives: plan.returned_drives.clone(),
             skipped: [site.skipped.clone(), overlooked].concat(),
             volumes: plan.findings.iter().map(VolumeReport::new).collect(),
             deleted_volumes: plan.deleted.iter().map(ToString::to_string).collect(),
@@ -321,9 +355,12 @@ impl Report {
         }
         if !self.missing_drives.is_empty() {
             text += &format!(
-                "missing drives: {}. After the recovery they can only be added as empty drives.\n",
+                "missing drives: {}. If they return later, only another recovery can use their data.\n",
                 self.missing_drives.join(", ")
             );
+        }
+        if !self.returned_drives.is_empty() {
+            text += &format!("returned drives: {}\n", self.returned_drives.join(", "));
         }
         let row = |volume: &VolumeReport| {
             let size = or_dash(volume.size_bytes.map(weft_proto::units::format_bytes));

@@ -1,5 +1,7 @@
 //! Metadata that is outdated or lost, and `weft recover`.
 
+mod returned;
+
 use std::fs;
 use std::ops::Range;
 use std::path::Path;
@@ -8,7 +10,9 @@ use std::process::Command;
 use serde_json::{Value, json};
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
+use weft_state::health::Code;
 
+use crate::advice::Advice;
 use crate::common::{binary, cluster, connect, expect_chunk, folder, on_host, volume_with, write_chunk};
 use crate::external_drives::{ExternalTarget, SUBNQN};
 
@@ -162,12 +166,14 @@ fn restored_data_directories_are_noticed_and_recovery_returns_the_newer_writes()
     );
     assert_eq!(recover(&agents, &[]).0, 2, "nobody can confirm");
     assert_eq!(recover(&agents, &["--yes", "--without", "olt"]).0, 3);
-    let (code, found) = recover(&agents, &["--dry-run"]);
+    let advice = Advice::of(Code::MetadataOutdated, &agents);
+    let found = advice.run(&agents, "recover --dry-run", "");
     assert_eq!(results(&found), json!([["old", "complete"], ["new", "complete"]]));
-    assert_eq!((code, &found["recovered"]), (0, &json!(false)));
+    assert_eq!(found["recovered"], false);
     assert_eq!(found["drives_found"], 4, "{found}");
     assert!(has_check(&agents, "metadata_outdated"));
-    assert_eq!(recover(&agents, &["--yes"]).1["recovered"], true);
+    assert_eq!(advice.run(&agents, "recover", "--yes")["recovered"], true);
+    advice.expect_gone(&agents);
     expect(&agents, &old, 0..64, 2);
     write(&agents, &new, 4..8, 4);
 

@@ -37,6 +37,7 @@ fn map(nodes: u32) -> ClusterMap {
         authentication_key: [2; 32],
         fencing_host_id: HostId([3; 16]),
         fencing_key: 4,
+        absences: Vec::new(),
         generation: 0,
         settings: Default::default(),
     }));

@@ -32,6 +32,8 @@ pub(super) struct Newest {
     pub(super) bands: Vec<Draft>,
     /// Why acknowledged writes may be missing.
     pub(super) doubts: Vec<String>,
+    /// Whether the operator has asked for the root from before an earlier recovery, and this is that root.
+    pub(super) is_rewound: bool,
 }
 
 /// What the headers say of one epoch.
@@ -135,6 +137,7 @@ pub(super) async fn newest(
         pointer,
         bands,
         doubts,
+        is_rewound: false,
     })
 }
 

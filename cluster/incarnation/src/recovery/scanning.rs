@@ -15,6 +15,7 @@ use weft_volume::format::header::HeaderKey;
 use weft_volume::seams::Env;
 use weft_volume::survey::SurveyError;
 
+use super::topology::Topology;
 use super::{Choices, Plan, Survey, attempt};
 
 /// Ranges of some drives.
@@ -99,7 +100,8 @@ pub(super) enum Unscanned {
 }
 
 /// Scans the drives of `survey`, which has no chunks yet, and works out the metadata as [`plan`](super::plan) does. A drive
-/// without one of the `sets` is scanned whole.
+/// without one of the `sets` is scanned whole. All drives are scanned whole if an earlier recovery lacked any of them, since
+/// the sets were then written without knowing all bands.
 ///
 /// # Errors
 /// The scanner's.
@@ -107,9 +109,12 @@ pub async fn scan_and_plan<S: Scanner>(
     env: Rc<dyn Env>,
     mut survey: Survey,
     choices: &Choices,
-    sets: BTreeMap<DriveUuid, ScanSet>,
+    mut sets: BTreeMap<DriveUuid, ScanSet>,
     scanner: &S,
 ) -> Result<Plan, S::Error> {
+    if !Topology::new(&*env, &survey).returned.drives.is_empty() {
+        sets.clear();
+    }
     let areas = survey
         .drives
         .iter()

@@ -15,6 +15,7 @@ use weft_state::rule::Spread;
 use weft_volume::seams::Env;
 
 use super::placing::{Draft, overwritten_copies};
+use super::returned::{Returned, real_uuid};
 use super::{Place, Survey};
 
 /// The node that begins a Raft group has this ID.
@@ -34,6 +35,9 @@ pub(super) struct Topology {
     /// The newest map of a surviving member.
     pub(super) hint: Option<ClusterMap>,
     pub(super) missing: BTreeSet<DriveId>,
+    /// The missing drives that may hold data, as in [`Absence::drives`](weft_state::recovery::Absence::drives).
+    pub(super) absent: BTreeMap<DriveId, Option<DriveUuid>>,
+    pub(super) returned: Returned,
     /// The drives that were found.
     pub(super) ids: BTreeMap<DriveUuid, DriveId>,
     /// The catalog came from a label or a map, and so lists the drives that are missing.
@@ -70,6 +74,8 @@ impl Topology {
             catalog: known.unwrap_or_else(|| blank_catalog(env, survey)),
             hint,
             missing: BTreeSet::new(),
+            absent: BTreeMap::new(),
+            returned: Returned::default(),
             ids: BTreeMap::new(),
         };
         let generations = survey.drives.iter().map(|drive| drive.generation);
@@ -78,6 +84,7 @@ impl Topology {
         if this.catalog.pools.is_empty() {
             this.catalog.pools.push(default_pool());
         }
+        this.returned = Returned::take_back(&mut this.catalog, &survey.drives);
         this.add_servers(&survey.servers);
         this.add_drives(env, survey);
         this
@@ -191,10 +198,16 @@ impl Topology {
                 registrants_max: known.map_or(REGISTRANTS_MAX, |drive| drive.registrants_max),
             });
         }
+        for drive in &self.catalog.drives {
+            if !self.ids.contains_key(&drive.uuid) && !self.catalog.evacuated.contains(&drive.id) {
+                let uuid = real_uuid(&self.catalog, drive.id, drive.uuid);
+                self.absent.insert(drive.id, uuid);
+            }
+        }
         for drive in &mut self.catalog.drives {
             if !self.ids.contains_key(&drive.uuid) {
                 self.missing.insert(drive.id);
-                // Its chunks are not where the restored bands have them, so it may only come back as a new drive.
+                // The drive's chunks are not where the restored bands have them, so no agent may put the drive into service.
                 drive.uuid = DriveUuid(random_uuid(env));
             }
         }
@@ -216,6 +229,7 @@ impl Topology {
             for drive in draft.drives_not_found() {
                 if self.drive(drive).is_none() {
                     self.add_missing(env, drive, draft.band.chunk_size);
+                    self.absent.insert(drive, None);
                 }
             }
         }
@@ -383,6 +397,7 @@ fn blank_catalog(env: &dyn Env, survey: &Survey) -> Catalog {
             authentication_key: survey.key.0,
             fencing_host_id: HostId(random_uuid(env)),
             fencing_key: env.random_u64() | 1,
+            absences: Vec::new(),
             settings: Settings::default(),
             generation: 0,
         },

@@ -1,6 +1,8 @@
 //! The metadata is erased after each write to a drive, during checkpoints, rebuilds, a takeover and a hand-over. Up to m
 //! drives are lost with it. The volume is recovered from the rest, and the checker judges what it returns.
 
+mod returned;
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -121,6 +123,7 @@ impl Scene {
             authentication_key: KEY,
             fencing_host_id: HostId([3; 16]),
             fencing_key: 4,
+            absences: Vec::new(),
             generation: 0,
             settings: Default::default(),
         });
@@ -366,6 +369,16 @@ impl Scene {
 
     /// Returns what the drives other than `missing` hold, and the MiB that were scanned for it.
     fn plan(&self, missing: &[DriveId], uses_sets: bool) -> (Plan, u64) {
+        self.plan_with(missing, uses_sets, |_| ())
+    }
+
+    /// As [`Self::plan`], after `adjust` has changed what the recovery finds.
+    fn plan_with(
+        &self,
+        missing: &[DriveId],
+        uses_sets: bool,
+        adjust: impl FnOnce(&mut Survey),
+    ) -> (Plan, u64) {
         let process = self.world.incarnation();
         let catalog = Catalog::of(&self.service.0.borrow().map, None).unwrap();
         let mut drives = Vec::new();
@@ -376,6 +389,7 @@ impl Scene {
                 medium.set_health(Health::Dead);
                 continue;
             }
+            medium.set_health(Health::Serving);
             let (device, uuid) = (medium.handle(process), drive.uuid);
             let set = self
                 .world
@@ -400,7 +414,7 @@ impl Scene {
                 zones: None,
             });
         }
-        let survey = Survey {
+        let mut survey = Survey {
             cluster: CLUSTER,
             key: HeaderKey(KEY),
             servers: catalog.nodes,
@@ -408,8 +422,10 @@ impl Scene {
             hints: Vec::new(),
             unix_now: 0,
         };
+        adjust(&mut survey);
         let choices = Choices {
             without: BTreeSet::new(),
+            rewind: BTreeSet::new(),
             block_bytes: Default::default(),
             nqn_of: |_, _| panic!("the root has the NQN"),
         };
@@ -433,11 +449,15 @@ impl Scene {
             return false;
         }
         assert_eq!(plan.findings[0].verdict, Verdict::Complete, "{:?}", plan.findings);
+        self.restore(plan);
+        true
+    }
+
+    fn restore(&self, plan: Plan) {
         self.service.begin(plan.cluster);
         for command in plan.commands {
             self.service.apply(command).unwrap();
         }
-        true
     }
 }
 

@@ -133,6 +133,68 @@ fn a_new_generation_takes_the_layout_once_and_a_running_cluster_never() {
 }
 
 #[test]
+fn an_absent_drive_is_awaited_only_while_the_cluster_may_lack_its_data() {
+    use weft_proto::id::DriveUuid;
+
+    use crate::map::DriveState;
+
+    let (cluster, volume, _) = serving();
+    let mut map = cluster.state.map;
+    let identity = |byte, generation| DriveIdentity {
+        uuid: DriveUuid([byte; 16]),
+        id: None,
+        generation: Some(generation),
+    };
+    let absent = identity(0xa0, 0);
+    let harmless = Absence {
+        generation: 1,
+        drives: [(DriveId(2), Some(absent.uuid))].into(),
+        first_band: BandId(100),
+        doubtful: BTreeMap::new(),
+        lost: BTreeSet::new(),
+        unknown: VolumeId(9)..VolumeId(9),
+    };
+    map.drives.get_mut(&DriveId(2)).unwrap().state = DriveState::Failed;
+    let with = |map: &ClusterMap, absence: Absence| {
+        let mut map = map.clone();
+        map.cluster.as_mut().unwrap().absences = vec![absence];
+        map
+    };
+    let rebuildable = with(&map, harmless.clone());
+    assert!(!rebuildable.awaits_drive(absent));
+    assert_eq!(
+        [1, 2].map(|id| rebuildable.was_absent_at_recovery(DriveId(id))),
+        [false, true]
+    );
+
+    let mut after_another_failure = rebuildable.clone();
+    after_another_failure.drives.get_mut(&DriveId(1)).unwrap().state = DriveState::Failed;
+    assert!(after_another_failure.awaits_drive(absent));
+
+    let lost = Absence {
+        lost: [volume].into(),
+        ..harmless.clone()
+    };
+    let mut with_losses = with(&map, lost);
+    assert!(with_losses.awaits_drive(absent) && !with_losses.awaits_drive(identity(0xa1, 0)));
+    with_losses.drives.get_mut(&DriveId(3)).unwrap().uuid = absent.uuid;
+    assert!(
+        !with_losses.awaits_drive(absent),
+        "it was added as an empty drive"
+    );
+
+    let unknown = Absence {
+        unknown: VolumeId(2)..VolumeId(9),
+        ..harmless
+    };
+    let left_behind = with(&map, unknown);
+    assert_eq!(
+        [0, 1].map(|generation| left_behind.awaits_drive(identity(0xa1, generation))),
+        [true, false]
+    );
+}
+
+#[test]
 fn a_catalog_tells_deleted_volumes_from_newer_ones() {
     let (mut cluster, kept, _) = serving();
     let deleted = cluster.volume("deleted");

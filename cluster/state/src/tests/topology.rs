@@ -22,6 +22,7 @@ fn nothing_works_before_init_and_init_works_once() {
         authentication_key: [0; 32],
         fencing_host_id: HostId([9; 16]),
         fencing_key: 9,
+        absences: Vec::new(),
         generation: 0,
         settings: Settings::default(),
     });

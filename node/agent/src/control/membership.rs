@@ -1,6 +1,7 @@
 //! `weft init` and `weft join`: creating a cluster, and joining an existing one.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use weft_metadata::client::{ClientError, MetadataClient};
@@ -8,7 +9,7 @@ use weft_metadata::service::{self, MetadataService, ServiceError};
 use weft_proto::band::Geometry;
 use weft_proto::grpc::admin::{InitReply, InitRequest, JoinReply, JoinRequest};
 use weft_proto::id::{ClusterId, HostId, NodeId};
-use weft_security::{Identity, JoinToken};
+use weft_security::{Denial, Identity, JoinToken};
 use weft_state::command::{NewPool, Refusal, Reply};
 use weft_state::map::{Cluster, DomainLevel, DriveClass, Settings};
 use weft_state::rule::PlacementCommand;
@@ -24,6 +25,9 @@ pub(super) const FIRST_NODE: NodeId = NodeId(1);
 
 /// The pool that is created with every cluster.
 const DEFAULT_POOL: &str = "default";
+
+/// How long a repeated `init` or `join` waits for a leader to confirm the membership. Several elections fit in.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl ControlPlane {
     /// Creates a new cluster.
@@ -200,6 +204,7 @@ impl ControlPlane {
             );
         }
         self.check_drives(&cluster, request.force).await?;
+        self.expect_no_awaited_drive(&map, request.force).await?;
         // A new Raft member ID: if an earlier node had this name, its votes and acknowledgements are lost and must not
         // count for this one.
         let data_dir = random_data_dir_id();
@@ -245,6 +250,7 @@ impl ControlPlane {
             request.administrator_key.is_empty() || self.security.phase() > weft_state::security::Phase::Open,
             "this agent is already node {node} of the open cluster {cluster}; run `weft security enable`"
         );
+        self.confirm_membership(membership, CONFIRM_TIMEOUT).await?.ok();
         let local = membership.service.as_ref();
         let known = match local.and_then(|service| service.local_map().borrow().cluster.clone()) {
             Some(known) => Some(known),
@@ -273,25 +279,65 @@ impl ControlPlane {
     /// which lets nodes find each other whose addresses have all changed.
     async fn join_again(&self, membership: &Membership, seeds: &[String]) -> anyhow::Result<JoinReply> {
         let NodeIdentity { cluster, node, .. } = membership.identity;
+        let mut seeds = seeds.to_vec();
+        let is_confirmed = self
+            .confirm_membership(membership, CONFIRM_TIMEOUT)
+            .await?
+            .is_ok();
+        if !is_confirmed {
+            // This agent's own reply would prove nothing.
+            seeds.retain(|seed| *seed != self.control_address());
+        }
         let client = membership.client.clone().with_deadline(LEADER_TIMEOUT);
-        match client.add_seeds(seeds).await {
+        let added = if seeds.is_empty() {
+            self.confirm_membership(membership, LEADER_TIMEOUT).await?
+        } else {
+            client.add_seeds(&seeds).await
+        };
+        match added {
             Err(ClientError::AnotherCluster { last }) => bail!(
                 "this agent is already node {node} of cluster {cluster}, and --cluster names another one \
                  ({last}). {}",
                 self.how_to_leave()
             ),
             added => added.with_context(|| {
-                format!(
-                    "this agent is node {node} of cluster {cluster}, but cannot reach {}",
-                    seeds.join(", ")
-                )
+                format!("this agent was node {node} of cluster {cluster}, but cannot reach that cluster")
             })?,
+        }
+        if !is_confirmed {
+            // The seeds may have led to a leader. If all addresses have changed, there is none until more nodes have joined.
+            self.confirm_membership(membership, CONFIRM_TIMEOUT).await?.ok();
         }
         Ok(JoinReply {
             cluster_id: cluster.to_string(),
             node_id: node.0,
             already_member: true,
         })
+    }
+
+    /// Asks the leader whether this node is still in the cluster. The inner error says why no leader has replied.
+    ///
+    /// # Errors
+    /// The node has been removed.
+    async fn confirm_membership(
+        &self,
+        membership: &Membership,
+        timeout: Duration,
+    ) -> anyhow::Result<Result<(), ClientError>> {
+        let NodeIdentity { cluster, node, .. } = membership.identity;
+        let client = membership.client.clone().with_deadline(timeout);
+        let is_member = match client.map_without_volumes().await {
+            Ok(map) => map.nodes.contains_key(&node),
+            Err(ClientError::Denied { reason, .. }) if reason == Denial::Revoked.reason() => false,
+            Err(error) => return Ok(Err(error)),
+        };
+        ensure!(
+            is_member,
+            "this agent was node {node} of cluster {cluster}, which has removed the node; to add the server again, stop \
+             the agent, remove its data_dir {}, start the agent and run `weft join`",
+            self.config.data_dir.display()
+        );
+        Ok(Ok(()))
     }
 
     fn how_to_leave(&self) -> String {
@@ -315,6 +361,7 @@ fn new_cluster(name: String, voters: u8) -> Cluster {
         authentication_key: rand::random(),
         fencing_host_id: HostId(rand::random()),
         fencing_key: random_reservation_key().0,
+        absences: Vec::new(),
         generation: 0,
         settings: Settings {
             voters,

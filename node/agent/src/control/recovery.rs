@@ -50,7 +50,7 @@ struct Persisted {
 /// The state of a recovery on this agent.
 pub(super) struct Recovery {
     persisted: Option<Persisted>,
-    /// The last survey found no working cluster, so drives may be read.
+    /// The last survey found that the cluster may need a recovery, so drives may be read.
     may_read: bool,
     /// The new generation's first member, until its agent starts.
     begun: Option<(Cluster, MetadataService)>,
@@ -94,6 +94,11 @@ impl Recovery {
             _ => Ok(()),
         }
     }
+}
+
+/// `working` is the leader's map, if the cluster works. A working cluster is recovered only to take absent drives back.
+fn may_need_recovery(working: Option<&ClusterMap>) -> bool {
+    working.is_none_or(ClusterMap::awaits_absent_drives)
 }
 
 fn json(value: &impl Serialize) -> anyhow::Result<RecoverReply> {
@@ -267,16 +272,17 @@ impl ControlPlane {
 
     async fn survey(&mut self) -> anyhow::Result<AgentReport> {
         let working = self.working_cluster().await;
-        self.recovery.may_read = working.is_none();
+        self.recovery.may_read = may_need_recovery(working.as_ref());
         let node = self.new_node(0);
         let (name, configs) = (node.name.clone(), self.all_drive_configs()?);
         let describe = async move |state: Rc<DataThreadState>| {
             let drives = state.describe_drives(&name, &configs).await;
             (drives, state.unlisted_devices(&configs).await)
         };
-        let (drives, unlisted) = match working {
-            None => self.data.call(describe).await?,
-            Some(_) => Default::default(),
+        let (drives, unlisted) = if self.recovery.may_read {
+            self.data.call(describe).await?
+        } else {
+            Default::default()
         };
         Ok(AgentReport {
             version: weft_common::version().to_owned(),
@@ -305,7 +311,7 @@ impl ControlPlane {
     /// drives since it was surveyed.
     async fn stop_for_recovery(&mut self) -> anyhow::Result<bool> {
         ensure!(
-            self.working_cluster().await.is_none(),
+            may_need_recovery(self.working_cluster().await.as_ref()),
             "its cluster works again, and needs no recovery"
         );
         let is_serving = self.data.call(async |state| {

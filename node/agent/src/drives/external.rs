@@ -235,6 +235,7 @@ impl Target {
         match &found {
             Ok(found) if !force => {
                 found.label.expect_cluster(cluster.id).map_err(needs_force)?;
+                super::absent::expect_not_awaited(map, &found.label)?;
                 let checked = label::expect_no_foreign_data(&own.device, found).await;
                 checked.map_err(needs_force)?;
             }

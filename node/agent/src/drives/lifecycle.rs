@@ -331,6 +331,7 @@ impl LocalDrives {
     ) -> anyhow::Result<()> {
         let uuid = local.expect_label()?;
         let map = self.records.map();
+        local.expect_not_awaited(&map, overwrite == Overwrite::Forced)?;
         let known = map
             .drives
             .values()

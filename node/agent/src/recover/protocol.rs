@@ -66,7 +66,7 @@ pub(crate) struct AgentReport {
     /// The node as the agent's configuration describes it. The node ID is 0.
     pub(crate) node: CatalogNode,
     pub(crate) progress: Progress,
-    /// The agent's cluster has a leader and is not outdated. `drives` is then empty.
+    /// The agent's cluster has a leader and is not outdated. `drives` is then empty, unless the cluster awaits absent drives.
     pub(crate) is_working: bool,
     /// Whether the agent has a trust list, as the agents of a secure cluster do.
     pub(crate) is_secure: bool,

@@ -11,8 +11,8 @@ use weft_proto::band::FoundChunk;
 use weft_proto::id::{ClusterId, DriveUuid};
 use weft_proto::units::MIB;
 use weft_security::unix_now;
-use weft_state::map::DriveHome;
-use weft_state::recovery::Catalog;
+use weft_state::map::{ClusterMap, DriveHome};
+use weft_state::recovery::{Catalog, CatalogDrive, CatalogNode, DriveIdentity};
 use weft_state::secrets::{Holder, SecretSet};
 use weft_volume::format::header::HeaderKey;
 
@@ -52,9 +52,36 @@ impl AgentReport {
         self.drives.iter().filter_map(|drive| drive.label.as_ref().ok())
     }
 
+    /// Returns the generation of the agent's map.
+    fn generation(&self) -> Option<u64> {
+        Some(self.hint.as_ref()?.cluster.as_ref()?.generation)
+    }
+
     fn clusters(&self) -> impl Iterator<Item = ClusterId> {
         let hinted = self.hint.iter().filter_map(|map| Some(map.cluster.as_ref()?.id));
         self.labels().map(|label| label.cluster).chain(hinted)
+    }
+}
+
+impl LabelReport {
+    fn identity(&self) -> DriveIdentity {
+        DriveIdentity {
+            uuid: self.uuid,
+            id: self.id,
+            generation: self.catalog.as_ref().map(|catalog| catalog.cluster.generation),
+        }
+    }
+}
+
+/// Returns `drive` with the UUID of its label, which differs from the catalog's if a recovery did not find the drive.
+fn as_labelled(catalog: &Catalog, drive: &CatalogDrive) -> CatalogDrive {
+    let mut absences = catalog.cluster.absences.iter();
+    let recorded = absences.find_map(|absence| *absence.drives.get(&drive.id)?);
+    // The drive may have been added again as an empty drive.
+    let recorded = recorded.filter(|uuid| catalog.drives.iter().all(|other| other.uuid != *uuid));
+    CatalogDrive {
+        uuid: recorded.unwrap_or(drive.uuid),
+        ..drive.clone()
     }
 }
 
@@ -98,12 +125,21 @@ impl Site {
             site.add(surveyed)?;
         }
         let cluster = site.cluster()?;
-        let mut others = site.catalog().map_or_else(Vec::new, |catalog| catalog.nodes);
-        others.retain(|node| {
-            site.agents
-                .iter()
-                .all(|(_, report)| report.node.name != node.name)
-        });
+        let mut asked = BTreeSet::from_iter(site.node_names());
+        // Another agent may have a newer catalog, with further nodes.
+        loop {
+            let mut others = site.catalog().map_or_else(Vec::new, |catalog| catalog.nodes);
+            others.retain(|node| asked.insert(node.name.clone()));
+            if others.is_empty() {
+                return Ok(site);
+            }
+            site.add_nodes(cluster, &others).await?;
+        }
+    }
+
+    /// Surveys the agents of `others`, and skips those that do not reply or do not belong to `cluster`.
+    async fn add_nodes(&mut self, cluster: ClusterId, others: &[CatalogNode]) -> Result<(), Error> {
+        let identity = self.client.identity_for_any_agent();
         let surveys = others
             .iter()
             .map(async |node| survey_agent(Agent::new(&node.control_address, &identity)?).await);
@@ -113,17 +149,17 @@ impl Site {
                 Ok((_, report))
                     if report.node.name != node.name || report.clusters().any(|id| id != cluster) =>
                 {
-                    site.skipped.push(format!(
+                    self.skipped.push(format!(
                         "node {}: another agent runs at {}",
                         node.name, node.control_address
                     ));
                 }
-                Ok(surveyed) => site.add(surveyed)?,
-                Err(Error::Unreachable(reason)) => site.skipped.push(format!("node {}: {reason}", node.name)),
+                Ok(surveyed) => self.add(surveyed)?,
+                Err(Error::Unreachable(reason)) => self.skipped.push(format!("node {}: {reason}", node.name)),
                 Err(error) => return Err(error),
             }
         }
-        Ok(site)
+        Ok(())
     }
 
     fn add(&mut self, (agent, report): (Agent, AgentReport)) -> Result<(), Error> {
@@ -230,7 +266,7 @@ impl Site {
             for drive in externals {
                 let given = Holder::of_drive(&drive.home).and_then(|target| secrets.get_key_value(&target));
                 let step = Step::OpenExternal {
-                    drive: Box::new(drive.clone()),
+                    drive: Box::new(as_labelled(&catalog, drive)),
                     cluster: Box::new(catalog.cluster.clone()),
                     secrets: given.map(|(_, secrets)| secrets.clone()).unwrap_or_default(),
                 };
@@ -265,6 +301,45 @@ impl Site {
             }
         }
         Ok(())
+    }
+
+    /// Whether a working cluster has to be recovered again, because drives have returned whose data it may lack.
+    ///
+    /// # Errors
+    /// The cluster awaits such drives and none was found, or servers that a recovery left out still run their former cluster.
+    #[doc(hidden)]
+    pub async fn has_returned_drives(&mut self) -> Result<bool, Error> {
+        let reports = || self.agents.iter().map(|(_, report)| report);
+        let labelled = self.catalog().map(|catalog| catalog.cluster.generation);
+        let newest = reports()
+            .filter_map(AgentReport::generation)
+            .chain(labelled)
+            .max();
+        let mut working = reports().filter(|report| report.is_working);
+        if let Some(former) = working.clone().find(|report| report.generation() < newest) {
+            return Err(Error::Refused(format!(
+                "node {} was left out of a recovery, and still runs the former cluster; stop its agent, move its data_dir \
+                 away, start the agent and run this command again",
+                former.node.name
+            )));
+        }
+        let map = working.find_map(|report| report.hint.clone());
+        let Some(map) = map.filter(ClusterMap::awaits_absent_drives) else {
+            return Ok(false);
+        };
+        self.open_drives().await?;
+        if self
+            .drives
+            .iter()
+            .any(|drive| map.awaits_drive(drive.label.identity()))
+        {
+            return Ok(true);
+        }
+        let refusal = "the cluster has a leader and current metadata, and no drive that an earlier recovery lacked has \
+                       returned; list such drives in their agents' configurations, start the agents, and add their \
+                       addresses to --cluster";
+        let skipped = self.skipped.iter().map(|reason| format!("\nskipped {reason}"));
+        Err(Error::Refused(format!("{refusal}{}", String::from_iter(skipped))))
     }
 
     /// Describes each drive of the cluster that a server has, and that would not take part because its name has changed. Call it

@@ -1,0 +1,172 @@
+//! Drives that an earlier recovery did not find, and that have returned (`docs/design/recovery.md`, "Drives that return").
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use weft_proto::id::{BandId, DriveId, DriveUuid, VolumeId};
+use weft_state::NextIds;
+use weft_state::recovery::{Absence, Catalog, DriveIdentity};
+use weft_volume::seams::Env;
+
+use super::roots::{self, Newest, Scanned};
+use super::scanning::Partial;
+use super::topology::Topology;
+use super::{Choices, Chosen, Finding, FoundDrive, Survey, Verdict};
+
+/// What has returned since earlier recoveries.
+#[derive(Default)]
+pub(super) struct Returned {
+    /// The drives.
+    pub(super) drives: BTreeSet<DriveUuid>,
+    /// The records of the recoveries that lacked any of these drives, oldest first.
+    absences: Vec<Absence>,
+}
+
+impl FoundDrive {
+    fn identity(&self) -> DriveIdentity {
+        DriveIdentity {
+            uuid: self.uuid,
+            id: self.id,
+            generation: self.catalog.as_ref().map(|catalog| catalog.cluster.generation),
+        }
+    }
+}
+
+impl Returned {
+    /// Finds the returned drives, and gives their entries in `catalog` the real UUIDs back.
+    pub(super) fn take_back(catalog: &mut Catalog, found: &[FoundDrive]) -> Self {
+        let listed = BTreeSet::from_iter(catalog.drives.iter().map(|drive| drive.uuid));
+        let mut returned = Self::default();
+        for absence in &mut catalog.cluster.absences {
+            let mut has_returned = false;
+            for drive in found.iter().map(FoundDrive::identity) {
+                let id = absence.id_of(drive);
+                // A listed drive was added as an empty drive.
+                if absence.lacked(drive) && !listed.contains(&drive.uuid) {
+                    has_returned = true;
+                    returned.drives.insert(drive.uuid);
+                    if let Some(entry) = catalog.drives.iter_mut().find(|entry| Some(entry.id) == id) {
+                        entry.uuid = drive.uuid;
+                    }
+                }
+                absence.drives.retain(|absent, _| Some(*absent) != id);
+            }
+            if has_returned {
+                returned.absences.push(absence.clone());
+            }
+        }
+        returned
+    }
+
+    /// Returns the volumes that were lost for lack of these drives.
+    pub(super) fn lost_volumes(&self) -> impl Iterator<Item = &VolumeId> {
+        self.absences.iter().flat_map(|absence| &absence.lost)
+    }
+
+    /// Whether `volume` may be missing from the catalog without having been deleted.
+    pub(super) fn may_bring_back(&self, volume: VolumeId) -> bool {
+        self.absences
+            .iter()
+            .any(|absence| absence.may_have_dropped(volume))
+    }
+}
+
+/// Returns the UUID in the label of the missing drive `id`, whose entry in `catalog` has the UUID `listed`.
+pub(super) fn real_uuid(catalog: &Catalog, id: DriveId, listed: DriveUuid) -> Option<DriveUuid> {
+    let mut absences = catalog.cluster.absences.iter();
+    let recorded = absences.find_map(|absence| absence.drives.get(&id).copied());
+    recorded.unwrap_or(Some(listed))
+}
+
+/// Adds to `newest` the doubts that an earlier recovery without the returned drives has left. Returns the root from before that
+/// recovery instead if the operator rewinds the volume.
+pub(super) async fn review(
+    env: &Rc<dyn Env>,
+    survey: &Survey,
+    topology: &Topology,
+    choices: &Choices,
+    scanned: &BTreeMap<VolumeId, Scanned<'_>>,
+    mut newest: Newest,
+) -> Newest {
+    let id = newest.root.volume;
+    let mut absences = topology.returned.absences.iter();
+    let is_affected = |absence: &&Absence| absence.doubtful.contains_key(&id) || absence.may_have_dropped(id);
+    let Some(absence) = absences.find(is_affected) else {
+        return newest;
+    };
+    let name = newest.root.name.clone();
+    let rewinds = choices.rewind.contains(&name) || choices.rewind.contains(&id.to_string());
+    if newest.pointer.band < absence.first_band {
+        // The earlier recovery kept the chunks of the epoch that it restored. All other chunks counted as free.
+        let was_kept = absence.doubtful.get(&id) == Some(&newest.root.epoch);
+        let mut bands = scanned.values().flat_map(BTreeMap::keys);
+        if !was_kept && bands.any(|band| *band >= absence.first_band) {
+            let doubt = "the cluster has written to free space since the earlier recovery, so blocks may be unreadable or \
+                         have older contents";
+            newest.doubts.push(doubt.into());
+        }
+        newest.is_rewound = rewinds;
+        return newest;
+    }
+    if !rewinds {
+        newest.doubts.push(format!(
+            "it has been served since the earlier recovery and keeps its present contents, without the writes that only \
+             the returned drives hold; `--rewind {name}` restores the contents from before that recovery instead"
+        ));
+        return newest;
+    }
+    let earlier = scanned[&id].range(..absence.first_band);
+    let earlier = Scanned::from_iter(earlier.map(|(band, copies)| (*band, copies.clone())));
+    match roots::newest(env, survey, topology, Some(&earlier), &Partial::default()).await {
+        Ok(mut rewound) => {
+            let doubt = "it is rewound, so the writes since the earlier recovery are lost, and blocks whose space was \
+                         reused may be unreadable or have older contents";
+            rewound.doubts.push(doubt.into());
+            rewound.root.name = name;
+            rewound.last_epoch = newest.last_epoch;
+            rewound.is_rewound = true;
+            rewound
+        }
+        Err(reason) => {
+            newest.doubts.push(format!("it cannot be rewound: {reason}"));
+            newest
+        }
+    }
+}
+
+/// Records the drives that this recovery lacks, and drops the records that no later recovery needs.
+pub(super) fn record_absence(
+    topology: &mut Topology,
+    next: &NextIds,
+    findings: &[Finding],
+    chosen: &BTreeMap<VolumeId, Chosen>,
+) {
+    let with = |verdict| {
+        let found = findings.iter().filter(move |finding| finding.verdict == verdict);
+        found.map(|finding| finding.id)
+    };
+    let doubtful = with(Verdict::Doubtful).filter_map(|id| Some((id, chosen.get(&id)?.newest.root.epoch)));
+    let first_new = VolumeId(next.volume);
+    let first_unknown = if topology.may_be_left_behind() {
+        VolumeId(topology.catalog.last_volume.0 + 1)
+    } else {
+        first_new
+    };
+    let new = Absence {
+        generation: topology.catalog.cluster.generation,
+        drives: topology.absent.clone(),
+        first_band: BandId(next.band),
+        doubtful: doubtful.collect(),
+        lost: with(Verdict::Lost).collect(),
+        unknown: first_unknown..first_new,
+    };
+    let absences = &mut topology.catalog.cluster.absences;
+    for absence in absences.iter_mut() {
+        absence
+            .lost
+            .retain(|id| findings.iter().all(|finding| finding.id != *id) || new.lost.contains(id));
+    }
+    absences.retain(Absence::has_losses);
+    absences.push(new);
+    absences.retain(|absence| !absence.drives.is_empty());
+}

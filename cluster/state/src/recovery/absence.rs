@@ -1,0 +1,110 @@
+//! The record of the drives that a recovery did not find, which lets a later recovery use their data
+//! (`docs/design/recovery.md`, "Drives that return").
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+use weft_proto::id::{BandId, DriveId, DriveUuid, Epoch, VolumeId};
+
+use crate::map::{ClusterMap, Drive, DriveState};
+
+/// The drives that one recovery did not find, and the volumes that may depend on these drives.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Absence {
+    /// The generation that the recovery began.
+    pub generation: u64,
+    /// The UUID in each drive's label, or `None` if no catalog listed the drive. The map has the drive under a random UUID.
+    pub drives: BTreeMap<DriveId, Option<DriveUuid>>,
+    /// Bands from this ID on were granted after the recovery.
+    pub first_band: BandId,
+    /// The volumes that were restored as doubtful, each with the epoch of its root.
+    pub doubtful: BTreeMap<VolumeId, Epoch>,
+    /// The volumes that could not be restored.
+    pub lost: BTreeSet<VolumeId>,
+    /// The IDs that the missing servers may have given to volumes while they ran alone.
+    pub unknown: Range<VolumeId>,
+}
+
+/// What a label says about its drive's identity.
+#[derive(Clone, Copy, Debug)]
+pub struct DriveIdentity {
+    /// The drive's UUID.
+    pub uuid: DriveUuid,
+    /// The drive's ID, if the label has an ID.
+    pub id: Option<DriveId>,
+    /// The generation of the label's catalog, if the label has a catalog.
+    pub generation: Option<u64>,
+}
+
+impl Absence {
+    /// Whether the recovery may have lost acknowledged writes.
+    #[must_use]
+    pub fn has_losses(&self) -> bool {
+        !self.doubtful.is_empty() || !self.lost.is_empty() || !self.unknown.is_empty()
+    }
+
+    /// Whether the recovery may have failed to restore `volume`.
+    #[must_use]
+    pub fn may_have_dropped(&self, volume: VolumeId) -> bool {
+        self.lost.contains(&volume) || self.unknown.contains(&volume)
+    }
+
+    /// Returns the ID under which the recovery restored `drive` as failed.
+    #[must_use]
+    pub fn id_of(&self, drive: DriveIdentity) -> Option<DriveId> {
+        self.drives.iter().find_map(|(id, uuid)| {
+            let is_same = uuid.map_or(drive.id == Some(*id), |uuid| uuid == drive.uuid);
+            is_same.then_some(*id)
+        })
+    }
+
+    /// Whether the recovery lacked `drive`, which is no drive of the present cluster. Servers that ran alone may have added
+    /// drives that the recovery did not know of.
+    #[must_use]
+    pub fn lacked(&self, drive: DriveIdentity) -> bool {
+        let is_older = drive.generation.is_some_and(|last| last < self.generation);
+        self.id_of(drive).is_some() || is_older && !self.unknown.is_empty()
+    }
+}
+
+impl ClusterMap {
+    fn absences(&self) -> impl Iterator<Item = &Absence> {
+        self.cluster.iter().flat_map(|cluster| &cluster.absences)
+    }
+
+    /// Returns the absences whose drives may hold the only copy of some data: the recovery had losses, or another drive has
+    /// gone out of service before the absent drives were rebuilt.
+    fn awaited_absences(&self) -> impl Iterator<Item = &Absence> {
+        let lacks_data = |drive: &&Drive| {
+            drive.state != DriveState::Removed && !drive.is_evacuated && !self.in_service(drive)
+        };
+        self.absences().filter(move |absence| {
+            let mut lacking = self.drives.values().filter(lacks_data);
+            let was_absent = |drive: &Drive| absence.drives.contains_key(&drive.id);
+            absence.has_losses() || lacking.clone().any(was_absent) && !lacking.all(was_absent)
+        })
+    }
+
+    /// Whether a recovery did not find `drive`. Only another recovery can use the data of such a drive.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn was_absent_at_recovery(&self, drive: DriveId) -> bool {
+        self.absences().any(|absence| absence.drives.contains_key(&drive))
+    }
+
+    /// Whether drives that a recovery did not find may hold data that the cluster lacks.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn awaits_absent_drives(&self) -> bool {
+        self.awaited_absences().next().is_some()
+    }
+
+    /// Whether `drive`, which has a label of this cluster, is among the drives of [`Self::awaits_absent_drives`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn awaits_drive(&self, drive: DriveIdentity) -> bool {
+        self.drives.values().all(|known| known.uuid != drive.uuid)
+            && self.awaited_absences().any(|absence| absence.lacked(drive))
+    }
+}

@@ -1,0 +1,88 @@
+//! Servers that return after `weft recover --accept-loss`.
+
+use super::*;
+use crate::common::{agents, expect_refusal, online};
+
+/// Destroys all metadata, and recovers the cluster from the servers `present`. Returns the exit code and the report.
+fn recover_from(agents: &mut Agents, present: &[usize]) -> (i32, Value) {
+    kill_all(agents);
+    (0..agents.list.len()).for_each(|node| lose_data_dir(agents, node));
+    present.iter().for_each(|node| start(agents, *node));
+    let (code, report) = recover(agents, &["--yes", "--accept-loss"]);
+    assert_eq!(report["recovered"], true, "{report}");
+    (code, report)
+}
+
+#[test]
+#[ignore = ".ci/full slow"]
+fn returned_servers_are_not_emptied_and_a_second_recovery_brings_the_volume_back() {
+    let folder = folder();
+    let mut agents = cluster(folder.path(), 4, 128);
+    let subnqn = volume_with(&agents, "v", "32MiB", "3+1");
+    write(&agents, &subnqn, 0..96, 1);
+    wait_for_catalogs(&agents, r#""volumes":[1]"#);
+    let (_, report) = recover_from(&mut agents, &[0, 1]);
+    assert_ne!(report["volumes"][0]["result"], "complete");
+    let (code, refusal) = recover(&agents, &["--yes"]);
+    assert!(
+        code == 4
+            && refusal
+                .to_string()
+                .contains("no drive that an earlier recovery lacked"),
+        "{refusal}"
+    );
+
+    // The record of the missing drives outlasts a restart.
+    (0..2).for_each(|node| agents.kill(node).unwrap());
+    start_all(&mut agents);
+    agents
+        .wait_until("the cluster works", |agents| online(agents, 2))
+        .unwrap();
+    let join = format!("join --agent {}", agents.control_addresses()[2]);
+    expect_refusal(&agents, &join, 4, "run `weft recover` again");
+    let (code, report) = recover(&agents, &["--yes"]);
+    assert_eq!(
+        (code, results(&report)),
+        (0, json!([["v", "complete"]])),
+        "{report}"
+    );
+    assert_eq!(report["returned_drives"], json!(["n3-drive1", "n4-drive1"]));
+    assert_eq!(report["missing_drives"], json!([]));
+    expect(&agents, &subnqn, 0..96, 1);
+    expect_refusal(&agents, "recover --yes", 4, "needs no recovery");
+    assert!(agents.panics().unwrap().is_empty());
+}
+
+#[test]
+#[ignore = ".ci/full slow"]
+fn a_volume_that_was_served_without_a_returned_server_is_rewound_only_on_request() {
+    let folder = folder();
+    let mut agents = agents(folder.path(), 0, 128);
+    for drives in [2, 2, 0] {
+        agents.set_drives(drives);
+        agents.add().unwrap();
+    }
+    agents.form(3).unwrap();
+    let subnqn = volume_with(&agents, "v", "16MiB", "1+1");
+    write(&agents, &subnqn, 0..16, 1);
+    let (code, report) = recover_from(&mut agents, &[0, 2]);
+    assert_eq!((code, results(&report)), (0, json!([["v", "doubtful"]])));
+    write(&agents, &subnqn, 0..8, 2);
+
+    start(&mut agents, 1);
+    let (code, report) = recover(&agents, &["--yes"]);
+    assert_eq!((code, &report["recovered"]), (4, &json!(false)), "{report}");
+    assert!(
+        report["volumes"][0]["notes"].to_string().contains("--rewind v"),
+        "{report}"
+    );
+    expect(&agents, &subnqn, 0..8, 2);
+    assert_eq!(
+        recover(&agents, &["--yes", "--accept-loss", "--rewind", "w"]).0,
+        3
+    );
+    let (code, report) = recover(&agents, &["--yes", "--accept-loss", "--rewind", "v"]);
+    assert_eq!((code, &report["recovered"]), (0, &json!(true)), "{report}");
+    expect(&agents, &subnqn, 0..16, 1);
+    assert!(agents.panics().unwrap().is_empty());
+}
