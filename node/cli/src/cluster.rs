@@ -1,9 +1,11 @@
 //! `weft init` and `weft join`.
 
-use std::io::Read as _;
+use std::io::{ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde::Serialize;
+use tokio::net::TcpStream;
 use weft_client::{Client, CredentialStore, InitSpec, Membership};
 use weft_proto::id::NodeId;
 use weft_security::{JoinToken, files};
@@ -11,6 +13,10 @@ use weft_state::map::{ClusterMap, DriveHome, DriveState};
 
 use super::exit::Exit;
 use super::{Failure, Result, Session};
+
+/// How long `init` and `join` wait for an agent that has just been started to listen. Guessed.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Serialize)]
 struct Created {
@@ -36,6 +42,7 @@ impl Session {
         let InitSpec {
             name, voters, force, ..
         } = spec;
+        wait_until_listening(agent).await;
         let (membership, credential) = match administrator {
             Some(administrator) => {
                 let directory = CredentialStore::prepare_directory()?;
@@ -102,12 +109,10 @@ impl Session {
     }
 
     pub(super) async fn join(&self, agent: &str, force: bool, token_file: Option<&Path>) -> Result<()> {
-        let joined = match token_file {
-            Some(path) => {
-                self.client
-                    .join_with_token(agent, force, &read_token(path)?)
-                    .await?
-            }
+        let token = token_file.map(read_token).transpose()?;
+        wait_until_listening(agent).await;
+        let joined = match &token {
+            Some(token) => self.client.join_with_token(agent, force, token).await?,
             None => self.client.join(agent, force).await?,
         };
         self.output.one(&joined, |joined| {
@@ -127,6 +132,17 @@ impl Session {
         }
         Ok(())
     }
+}
+
+/// Waits while `agent` refuses connections, for [`START_TIMEOUT`] at most. The request that follows reports any failure.
+async fn wait_until_listening(agent: &str) {
+    let is_refused = |error: std::io::Error| error.kind() == ErrorKind::ConnectionRefused;
+    let listens = async {
+        while TcpStream::connect(agent).await.is_err_and(is_refused) {
+            tokio::time::sleep(START_POLL_INTERVAL).await;
+        }
+    };
+    let _ = tokio::time::timeout(START_TIMEOUT, listens).await;
 }
 
 /// Says what has become of the drives of a server that a recovery left out.
@@ -153,6 +169,7 @@ fn warn_of_former_drives(map: &ClusterMap, node: NodeId) {
 
 /// Has `other` join the client's cluster. It is told the nodes' own addresses, since the client's may be a loopback one.
 async fn join_at_own_address(client: &Client, other: &str, force: bool) -> weft_client::Result<Membership> {
+    wait_until_listening(other).await;
     let nodes = client.map().await?.nodes;
     client
         .at(nodes.values().map(|node| &node.control_address))?

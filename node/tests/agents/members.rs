@@ -4,13 +4,14 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::time::{Duration, Instant};
 
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
 
 use crate::common::{
-    agents, binary, cluster, connect_by, expect_chunk, expect_no_fencing, folder, on_host, online, serves,
-    volume_with, write_chunk,
+    IO_TIMEOUT, agents, binary, cluster, connect_by, expect_chunk, expect_no_fencing, expect_refusal, folder,
+    on_host, online, run, serves, volume_with, write_chunk,
 };
 
 const OUTDATED: &str = "the data directory is outdated";
@@ -293,6 +294,56 @@ fn servers_whose_addresses_have_all_changed_find_each_other_by_join() {
     wait_until_whole(&agents, [0, 1, 2]);
     assert_eq!([0, 1, 2].map(|index| member_id(&agents, index)), members);
     verify(&agents, &subnqn, 1);
+}
+
+#[test]
+fn init_and_join_refuse_a_removed_server_and_say_how_it_returns() {
+    let folder = folder();
+    let mut agents = agents(folder.path(), 2, 128);
+    agents.set_secure(true);
+    agents.form(1).unwrap();
+    let address = agents.control_addresses()[1].clone();
+    agents.weft_ok(&["node", "drain", "n2", "--wait"]).unwrap();
+    agents.kill(1).unwrap();
+    agents.weft_ok(&["node", "remove", "n2"]).unwrap();
+    // Until its certificate is revoked, the agent reads the map and exits.
+    let deadline = Instant::now() + IO_TIMEOUT;
+    agents.start(1).unwrap();
+    while !log(&agents, 1).contains("has revoked this node's certificate") {
+        assert!(Instant::now() < deadline, "{}", log(&agents, 1));
+        if agents.first_dead().is_some() {
+            agents.wait_for_exit(1).unwrap();
+            agents.start(1).unwrap();
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    let join = format!("join --agent {address}");
+    let init = format!("init --agent {address} --name local --if-not-exists");
+    for command in [&join, &init] {
+        expect_refusal(&agents, command, 4, "remove its data_dir");
+    }
+    agents.kill(1).unwrap();
+    fs::remove_dir_all(&agents.list[1].config.data_dir).unwrap();
+    agents.start(1).unwrap();
+    assert_eq!(run(&agents, &join)["already_member"], false);
+    agents.wait_for_drives(2).unwrap();
+}
+
+#[test]
+fn init_and_join_wait_for_an_agent_that_does_not_listen_yet() {
+    let folder = folder();
+    let mut agents = agents(folder.path(), 2, 128);
+    (0..2).for_each(|index| agents.kill(index).unwrap());
+    let addresses = agents.control_addresses();
+    let init = ["init", "--name", "local", "--agent", &addresses[0]];
+    let join = ["join", "--agent", &addresses[1]];
+    for (index, arguments) in [&init[..], &join].into_iter().enumerate() {
+        let mut command = agents.command(arguments).spawn().unwrap();
+        std::thread::sleep(Duration::from_millis(500));
+        agents.start(index).unwrap();
+        assert!(command.wait().unwrap().success(), "{arguments:?}");
+    }
+    agents.wait_for_drives(2).unwrap();
 }
 
 #[test]
