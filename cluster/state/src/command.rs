@@ -324,7 +324,7 @@ pub enum Command {
         pass: u64,
         /// The totals of the pass so far.
         progress: ScrubProgress,
-        /// Every band has been verified.
+        /// Every band has been verified, except for [`ScrubProgress::unverified_bytes`].
         finished: bool,
     },
     /// A step of a salvage, which gives up a volume's lost blocks. Level 3.
@@ -397,6 +397,9 @@ pub enum Command {
     /// Shuts the whole cluster down, or resumes it. Level 8.
     #[doc(hidden)]
     Shutdown(crate::shutdown::ShutdownCommand),
+    /// A command with the role of its sender. Only the leader proposes it. Level 8.
+    #[doc(hidden)]
+    Authored(crate::security::authors::Author, Box<Command>),
 }
 
 /// The description of a node that is added or updated.

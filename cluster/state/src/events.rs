@@ -28,6 +28,7 @@ use crate::leader::Cause;
 use crate::map::Origin;
 use crate::rule::PlacementCommand;
 use crate::salvage::SalvageCommand;
+use crate::security::shares::oldest_of_busiest;
 use crate::{ClusterMap, ClusterState, Command, Feature, Level, Refusal, Reply};
 
 pub use observations::{Observation, VolumeCondition};
@@ -219,6 +220,18 @@ impl History {
         events.pop_first().map(|(sequence, _)| sequence)
     }
 
+    /// If the events with an actor are at their limit, drops one and returns its sequence number. A busy driver thus pushes out
+    /// only its own events.
+    fn make_room_for_an_actor(&mut self) -> Option<u64> {
+        if self.by_operators.len() < OPERATOR_EVENTS_MAX {
+            return None;
+        }
+        let events = self.by_operators.values();
+        let dropped = oldest_of_busiest(events.map(|event| (&event.actor, event.sequence)))?;
+        self.by_operators.remove(&dropped);
+        Some(dropped)
+    }
+
     /// Returns all events in no particular order.
     pub fn unordered(&self) -> impl Iterator<Item = &Event> {
         self.by_operators.values().chain(self.automatic.values())
@@ -292,7 +305,7 @@ impl Command {
             Self::Security(command) => command.sender(),
             Self::Service(command) => command.sender(),
             Self::Batch(commands) => commands.iter().filter_map(Self::sender).max(),
-            Self::Consented(command) => command.sender(),
+            Self::Consented(command) | Self::Authored(_, command) => command.sender(),
             _ => Some(Sender::Operator),
         }
     }
@@ -377,6 +390,9 @@ impl ClusterState {
         let actor = draft.actor.or_else(|| stamp.actor.as_ref().map(Actor::bounded));
         self.history.head.sequence += 1;
         let sequence = self.history.head.sequence;
+        if actor.is_some() && self.map.supports(Feature::FairHistory) {
+            self.touched.events.extend(self.history.make_room_for_an_actor());
+        }
         let dropped = self.history.insert(Event {
             sequence,
             time: stamp.time,

@@ -266,6 +266,14 @@ features! {
         WholeScanSets,
         /// Volumes are replicated between two clusters, and a credential can be limited to that.
         Replication,
+        /// A scrub pass can end with data on missing drives unverified.
+        PartialScrub,
+        /// The owner of a salvaged volume names the snapshots that have lost blocks.
+        DamagedSnapshots,
+        /// A volume's pin, schedules and labels have authors, and administrators have a share of each limit.
+        Authors,
+        /// A full history drops the oldest event of the actor with the most events.
+        FairHistory,
     }
 }
 
@@ -288,7 +296,7 @@ impl Command {
             match command {
                 Self::Batch(commands) => pending.extend(commands),
                 Self::Record(record) => pending.push(&record.command),
-                Self::Consented(command) => pending.push(command),
+                Self::Consented(command) | Self::Authored(_, command) => pending.push(command),
                 _ => {}
             }
         }
@@ -307,6 +315,9 @@ impl Command {
                 Feature::Replication.level()
             }
             Self::Surrender { .. } => Feature::Surrender.level(),
+            Self::RecordScrub { progress, .. } if progress.unverified_bytes > 0 => Feature::PartialScrub.level(),
+            Self::Salvage(command) if command.names_snapshots() => Feature::DamagedSnapshots.level(),
+            Self::Authored(..) => Feature::Authors.level(),
             Self::Shutdown(_) => Feature::Shutdown.level(),
             Self::ConfirmWithdrawal { .. } => Feature::Withdrawals.level(),
             Self::Heal(HealCommand::SetPolicy { setting: PolicySetting::StallTimeoutSeconds, .. }) => Feature::StallTimeout.level(),

@@ -277,6 +277,7 @@ impl ClusterState {
     fn execute(&mut self, command: Command) -> Result<Reply, Refusal> {
         match command {
             Command::Consented(command) => self.apply_consented(*command),
+            Command::Authored(author, command) => self.apply_authored(author, &command),
             Command::Init(cluster) => self.init(cluster),
             Command::SetSettings(settings) => self.set_settings(settings),
             Command::AddNode(new) => self.add_node(new),

@@ -5,8 +5,12 @@
 //! copy. The cluster map has only the list's version and phase.
 
 mod admission;
+#[doc(hidden)]
+pub mod authors;
 mod commands;
 pub mod rights;
+#[doc(hidden)]
+pub mod shares;
 #[cfg(test)]
 pub(crate) mod tests;
 

@@ -42,12 +42,13 @@ pub(crate) use dedup::stores_are_private;
 pub use dedup::{DedupCommand, Obstacle, PassResult, Sharing, Store};
 pub use filling::{FillCommand, Filling};
 pub(crate) use filters::check_new_filters;
-pub(crate) use holds::held_snapshots_stay;
+pub(crate) use holds::{HOLDS_MAX, held_snapshots_stay};
 pub use holds::{Hold, HoldCommand};
 pub use keys::WrappedKey;
 pub use lease::Lease;
 pub use qos::{PartialQos, Qos};
 pub use reservations::{REGISTRANTS_MAX, Reservations};
+pub(crate) use schedule::SCHEDULES_MAX;
 pub use schedule::{Schedule, format_interval};
 pub(crate) use selections::selected_schedules_are_current;
 pub use selections::{LabelCommand, SELECTED_SCHEDULES_MAX, Selection};
@@ -135,6 +136,10 @@ pub struct Services {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replication: Option<Box<replication::Replication>>,
+    /// Who has made the volume's settings. Level 8.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "crate::map::is_default")]
+    pub authors: crate::security::authors::Authors,
 }
 
 impl Services {

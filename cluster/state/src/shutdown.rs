@@ -95,7 +95,7 @@ impl ClusterMap {
             Command::Batch(commands) => commands
                 .iter()
                 .try_for_each(|command| self.check_not_shut_down(command)),
-            Command::Consented(command) => self.check_not_shut_down(command),
+            Command::Consented(command) | Command::Authored(_, command) => self.check_not_shut_down(command),
             Command::CreateVolume(_)
             | Command::RequestMove { to: Some(_), .. }
             | Command::Service(

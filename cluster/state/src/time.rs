@@ -79,6 +79,7 @@ impl Command {
         };
         for command in commands {
             match command {
+                Self::Authored(_, command) => command.set_request_time(time),
                 Self::StartScrub { at, .. }
                 | Self::Service(
                     ServiceCommand::Trash { at, .. }

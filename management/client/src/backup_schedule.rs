@@ -168,6 +168,8 @@ impl Client {
     ) -> Result<Vec<BackupScheduleInfo>> {
         let map = self.map().await?;
         let scope = Scope::of(&map, subject)?;
+        let command = scope.command(repository, None);
+        self.check_right(&map, &command, "change backup schedules")?;
         let none = BTreeMap::new();
         let own = match scope {
             Scope::Object(BackupScope::Volume(id)) => &map.volumes[&id].services.backup_schedules,
@@ -178,7 +180,7 @@ impl Client {
             return Err(Error::not_found("backup schedule", repository, own.keys())
                 .with_hint("see `weft backup schedule list`; a pool's schedule is removed with --pool"));
         }
-        self.propose(scope.command(repository, None)).await?;
+        self.propose(command).await?;
         self.backup_schedules(Some(subject)).await
     }
 

@@ -58,6 +58,18 @@ impl Client {
         Ok(lowered.iter().map(ToString::to_string).collect())
     }
 
+    /// Fails if the caller's role may not propose `command`. Call this before reporting that an object is missing from `map`,
+    /// because a volume operator's map lacks the objects that the role may not change.
+    pub(crate) fn check_right(&self, map: &ClusterMap, command: &Command, change: &str) -> Result<()> {
+        match self.role(map) {
+            Some(role) if !map.role_may(&role, command) => Err(Error::denied(
+                "forbidden",
+                &format!("the role {} may not {change}", role.label()),
+            )),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the role in the certificate with which `map` was read. A volume operator's map has only its own pools.
     pub(crate) fn role(&self, map: &ClusterMap) -> Option<Role> {
         let key = self.identity().presented()?;

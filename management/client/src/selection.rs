@@ -61,6 +61,12 @@ impl Client {
         let map = self.map_without_volumes().await?;
         map.require(Feature::Labels)?;
         let every_seconds = every.as_secs();
+        let command = weft_state::Command::from(LabelCommand::SetSnapshots {
+            selector: selector.clone(),
+            every_seconds,
+            keep,
+        });
+        self.check_right(&map, &command, "change the schedules of selectors")?;
         let known = map
             .selections
             .get(selector)
@@ -75,12 +81,7 @@ impl Client {
                 known,
             ));
         }
-        let command = LabelCommand::SetSnapshots {
-            selector: selector.clone(),
-            every_seconds,
-            keep,
-        };
-        self.propose(command.into()).await?;
+        self.propose(command).await?;
         let mut all = self.selector_schedules().await?;
         all.retain(|schedule| schedule.selector == selector.to_string());
         Ok(all)

@@ -324,6 +324,29 @@ fn observations_are_recorded_once_whichever_node_leads() {
 }
 
 #[test]
+fn a_busy_actor_pushes_out_only_its_own_events() {
+    for (level, is_kept) in [(Level::SMALL_CLUSTERS, false), (Level::MAX, true)] {
+        let mut state = cluster().state;
+        state.map.level = level;
+        for number in 0..=OPERATOR_EVENTS_MAX + 5 {
+            let rename = Command::RenameVolume {
+                volume: VOLUME,
+                name: format!("name-{number}"),
+            };
+            state.apply(rename.stamped(level, by(if number == 0 { "ann" } else { "csi" })));
+        }
+        let count = |actor| {
+            let events = state.history.unordered();
+            events
+                .filter(|event| event.actor.as_deref() == Some(actor))
+                .count()
+        };
+        assert_eq!(count("ann"), usize::from(is_kept));
+        assert_eq!(count("ann") + count("csi"), OPERATOR_EVENTS_MAX);
+    }
+}
+
+#[test]
 fn a_flapping_drive_does_not_push_out_what_operators_did() {
     let mut cluster = cluster();
     record(&mut cluster, by("ann"), Command::DeleteVolume { volume: VOLUME });

@@ -1,5 +1,5 @@
-//! What the leader does with a command that a role may propose: it bounds what volume operators create, and marks the limits
-//! and holds that administrators set. None of this is a rule of `apply`, which does not know roles.
+//! What the leader does with a command that a role may propose: it bounds what volume operators create, and tells `apply` who
+//! has sent the command ([`super::authors`]). Holds and QoS limits carry their author in the form of level 7.
 
 #[cfg(test)]
 mod tests;
@@ -40,11 +40,10 @@ impl ClusterMap {
         if matches!(role, Role::VolumeOperator(_)) {
             self.check_growth(&command)?;
         }
+        let admitted = |command| self.as_from(role, command).authored(role, self);
         Ok(match command {
-            Command::Batch(commands) => {
-                Command::Batch(commands.into_iter().map(|one| self.as_from(role, one)).collect())
-            }
-            command => self.as_from(role, command),
+            Command::Batch(commands) => Command::Batch(commands.into_iter().map(admitted).collect()),
+            command => admitted(command),
         })
     }
 

@@ -240,6 +240,7 @@ impl Command {
             Self::Batch(commands) => commands.iter().all(Self::is_open_to_all),
             Self::Record(record) => record.command.is_open_to_all(),
             Self::Consented(command) => command.is_open_to_all(),
+            Self::Authored(..) => false,
             Self::Security(command) => {
                 matches!(
                     command,

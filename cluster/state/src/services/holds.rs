@@ -12,7 +12,7 @@ use crate::map::Volume;
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, names};
 
 /// Most holds on the snapshots of one volume, of readers and of operators each.
-const HOLDS_MAX: usize = 64;
+pub(crate) const HOLDS_MAX: usize = 64;
 
 /// One hold on a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -161,17 +161,15 @@ impl Volume {
             .any(|snapshot| !snapshot.holds.is_empty())
     }
 
+    /// Counts the holds of readers, or else those of operators.
+    pub(crate) fn hold_count(&self, of_readers: bool) -> usize {
+        let snapshots = self.services.snapshots.values();
+        let holds = snapshots.flat_map(|snapshot| snapshot.holds.values());
+        holds.filter(|hold| hold.lease.is_some() == of_readers).count()
+    }
+
     fn check_room_for(&self, hold: Hold) -> Result<(), Refusal> {
-        let holds = self
-            .services
-            .snapshots
-            .values()
-            .flat_map(|snapshot| snapshot.holds.values());
-        if holds
-            .filter(|other| other.lease.is_some() == hold.lease.is_some())
-            .count()
-            < HOLDS_MAX
-        {
+        if self.hold_count(hold.lease.is_some()) < HOLDS_MAX {
             return Ok(());
         }
         let name = &self.name;

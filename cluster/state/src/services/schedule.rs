@@ -9,10 +9,11 @@ use weft_proto::id::{SnapshotId, VolumeId};
 use super::{NewSnapshot, ServiceCommand, Services, Snapshot, conflict};
 use crate::map::{Phase, Volume};
 use crate::model::Operation;
+use crate::security::authors::{Author, Setting};
 use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid};
 
 pub(super) const INTERVAL_SECONDS: std::ops::RangeInclusive<u64> = 5..=366 * 86_400;
-const SCHEDULES_MAX: usize = 8;
+pub(crate) const SCHEDULES_MAX: usize = 8;
 
 /// The end of the year 9999, up to which a time has a name.
 const TIME_MAX: u64 = 253_402_300_799;
@@ -107,6 +108,7 @@ impl ClusterState {
             .remove(&every)
             .map_or(0, |before| before.last_at);
         services.selected_schedules.remove(&every);
+        services.authors.set(Setting::Schedule(every), None);
         if keep > 0 {
             services.schedules.insert(every, Schedule { keep, last_at });
         }
@@ -116,6 +118,13 @@ impl ClusterState {
 }
 
 impl ClusterMap {
+    /// Whether the schedule of `volume` with the interval `every` may take another snapshot.
+    pub(crate) fn has_room_for_schedule(&self, volume: &Volume, every: u64) -> bool {
+        let is_operators = volume.author_of(Setting::Schedule(every)) == Some(Author::VolumeOperator);
+        self.check_snapshot_room(volume, 1).is_ok()
+            && (!is_operators || self.check_snapshot_share(volume, 1).is_ok())
+    }
+
     pub(super) fn due_snapshots(&self, unix_now: u64) -> Vec<ServiceCommand> {
         let bases = self.existing_volumes().filter_map(|clone| clone.services.base);
         let bases: BTreeSet<(VolumeId, SnapshotId)> =
@@ -148,7 +157,7 @@ impl ClusterMap {
                 }));
                 // Not `<`: a clock that ran far ahead must not stop the schedule once it is corrected.
                 let is_due = schedule.last_at / every != unix_now / every;
-                if is_idle && is_due && self.check_snapshot_room(volume, 1).is_ok() {
+                if is_idle && is_due && self.has_room_for_schedule(volume, *every) {
                     commands.push(ServiceCommand::CreateSnapshot(scheduled(
                         volume, *every, unix_now,
                     )));

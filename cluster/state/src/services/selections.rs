@@ -11,6 +11,7 @@ use super::{Acts, BackupSchedule, Schedule, ServiceCommand, Services, conflict};
 use crate::invariants::Violation;
 use crate::labels::{self, LabelChanges, Labels, Selector};
 use crate::model::Operation;
+use crate::security::authors::{Author, Setting};
 use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply};
 
 /// Most schedules of all selectors together. They are part of the catalog on every drive.
@@ -78,8 +79,9 @@ impl ClusterMap {
             .filter(|(selector, _)| selector.matches(labels))
     }
 
-    /// Returns `services` with the schedules of snapshots that its labels select. A volume's own schedule goes first, and of
-    /// the others with one interval that which keeps most.
+    /// Returns `services` with the schedules of snapshots that its labels select. Of the selectors' schedules with one
+    /// interval, the schedule that keeps most applies. A volume's own schedule goes first, unless a volume operator has set it
+    /// and it keeps fewer snapshots.
     pub(crate) fn with_selected_schedules(&self, mut services: Services) -> Services {
         if !services.kind().allows(Operation::Change) {
             return services;
@@ -91,6 +93,14 @@ impl ClusterMap {
         {
             let most = wanted.entry(*every).or_default();
             *most = (*most).max(*keep);
+        }
+        for (every, keep) in &wanted {
+            let setting = Setting::Schedule(*every);
+            let keeps_fewer = services.schedules.get(every).is_some_and(|own| own.keep < *keep);
+            if keeps_fewer && services.authors.get(setting) == Some(Author::VolumeOperator) {
+                services.authors.set(setting, None);
+                services.selected_schedules.insert(*every);
+            }
         }
         for every in std::mem::take(&mut services.selected_schedules) {
             let former = services.schedules.remove(&every);

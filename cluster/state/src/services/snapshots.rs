@@ -199,6 +199,11 @@ impl ClusterMap {
         })
     }
 
+    pub(crate) fn snapshot_count(&self) -> usize {
+        let volumes = self.volumes.values();
+        volumes.map(|volume| volume.services.snapshots.len()).sum()
+    }
+
     /// Checks that `volume` may have another snapshot, and the cluster `added` more.
     pub(crate) fn check_snapshot_room(&self, volume: &Volume, added: usize) -> Result<(), Refusal> {
         if volume.services.snapshots.len() >= SNAPSHOTS_PER_VOLUME_MAX {
@@ -207,11 +212,7 @@ impl ClusterMap {
                 "volume {name} has {SNAPSHOTS_PER_VOLUME_MAX} snapshots, which is the most it can have; delete some"
             )));
         }
-        let all: usize = self
-            .volumes
-            .values()
-            .map(|volume| volume.services.snapshots.len())
-            .sum();
+        let all = self.snapshot_count();
         if all + added > SNAPSHOTS_MAX {
             return Err(conflict(format!(
                 "the cluster has {all} snapshots, and can have {SNAPSHOTS_MAX}; delete some"

@@ -328,6 +328,29 @@ fn every_caller_without_the_right_is_refused_logged_and_counted() {
         &operator,
         &["volume", "attach", "own", "--host", crate::common::HOSTNQN],
     );
+    for line in [
+        "snapshot schedule set own --every 1d --keep 7",
+        "snapshot schedule set --selector !x --every 2d --keep 7",
+        "snapshot schedule set --selector x --every 2d --keep 7",
+        "volume move own --to n1",
+    ] {
+        crate::common::run(&agents, line);
+    }
+    for (line, text) in [
+        (
+            "snapshot schedule remove own --every 1d",
+            "an administrator has given",
+        ),
+        (
+            "snapshot schedule set own --every 2d --keep 1",
+            "keeps 7 snapshots",
+        ),
+        ("snapshot schedule remove --selector x --every 2d", "denied"),
+        ("volume set own --unpin", "an administrator has pinned"),
+        ("volume move own --to n2", "an administrator has pinned"),
+    ] {
+        expect_failure(&with(&operator, &Vec::from_iter(line.split(' '))), 4, text);
+    }
     for command in [
         &["volume", "list"][..],
         &["status"],

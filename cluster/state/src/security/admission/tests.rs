@@ -25,7 +25,7 @@ fn host(number: usize) -> Nqn {
 }
 
 impl Checked {
-    fn propose_as(&mut self, role: &Role, command: impl Into<Command>) -> Result<Reply, Refusal> {
+    pub(crate) fn propose_as(&mut self, role: &Role, command: impl Into<Command>) -> Result<Reply, Refusal> {
         let command = command.into();
         assert!(self.state.map.role_may(role, &command), "{command:?}");
         let admitted = self.state.map.admit(role, command)?;
