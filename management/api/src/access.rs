@@ -46,9 +46,13 @@ impl Caller {
 
     /// Whether the caller may see and end a job or session that was started with the credential named `owner`.
     pub(crate) fn may_manage(&self, owner: Option<&str>) -> bool {
-        self.credential
-            .as_ref()
-            .is_none_or(|(name, role)| *role == Role::Administrator || Some(name.as_str()) == owner)
+        self.is_administrator() || self.name() == owner
+    }
+
+    /// Whether the caller is an administrator, as every caller of an open cluster is.
+    pub(crate) fn is_administrator(&self) -> bool {
+        let credential = self.credential.as_ref();
+        credential.is_none_or(|(_, role)| *role == Role::Administrator)
     }
 
     /// Fails unless the caller is an administrator or the cluster is open. Guards the actions that the agent performs with

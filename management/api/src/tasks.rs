@@ -11,6 +11,7 @@ use serde::Serialize;
 use serde_json::Value;
 use tokio::task::AbortHandle;
 use weft_client::{Client, ScrubStatus, Target};
+use weft_state::security::shares::{lesser_share, oldest_of_busiest};
 use weft_transfer::Observer;
 
 use crate::failure::Result;
@@ -20,7 +21,7 @@ use crate::{Caller, Failure};
 /// The most jobs that run at once.
 const RUNNING_MAX: usize = 8;
 
-/// The most jobs that are remembered. The oldest finished job is forgotten first.
+/// The most jobs that are remembered. The credential with the most finished jobs loses its oldest first.
 const JOBS_MAX: usize = 256;
 
 /// Whether a task has ended.
@@ -283,6 +284,31 @@ struct Job {
     abort: AbortHandle,
 }
 
+/// Checks that a caller may start a job, and forgets a finished job if `jobs` is full.
+fn make_room(jobs: &mut Vec<Job>, is_administrator: bool) -> Result<()> {
+    let running = jobs.iter().filter(|job| job.progress.is_running()).count();
+    let max = if is_administrator {
+        RUNNING_MAX
+    } else {
+        lesser_share(RUNNING_MAX)
+    };
+    if running >= max {
+        return Err(Failure::new(
+            StatusCode::TOO_MANY_REQUESTS,
+            format!("this agent runs {running} tasks; wait for a task to end, or use another agent"),
+        ));
+    }
+    let finished = jobs
+        .iter()
+        .enumerate()
+        .filter(|(_, job)| !job.progress.is_running());
+    let oldest = oldest_of_busiest(finished.map(|(index, job)| (&job.owner, index)));
+    if let Some(index) = oldest.filter(|_| jobs.len() >= JOBS_MAX) {
+        jobs.remove(index);
+    }
+    Ok(())
+}
+
 /// The jobs of this agent, oldest first.
 #[derive(Default)]
 pub(crate) struct Jobs(Mutex<Vec<Job>>);
@@ -310,19 +336,7 @@ impl Jobs {
         {
             return Ok(same.progress.task().clone());
         }
-        if running().count() >= RUNNING_MAX {
-            return Err(Failure::new(
-                StatusCode::TOO_MANY_REQUESTS,
-                format!("this agent runs {RUNNING_MAX} tasks; wait for one, or use another agent"),
-            ));
-        }
-        if let Some(ended) = all
-            .iter()
-            .position(|job| !job.progress.is_running())
-            .filter(|_| all.len() >= JOBS_MAX)
-        {
-            all.remove(ended);
-        }
+        make_room(&mut all, caller.is_administrator())?;
         let task = Task::new(format!("{kind}:{:016x}", rand::random::<u64>()), kind, subject);
         let progress = Progress(Arc::new(Mutex::new(task.clone())));
         let (client, reported, ended) = (caller.client.clone(), progress.clone(), progress.clone());
@@ -359,5 +373,39 @@ impl Jobs {
             .map(|job| job.abort.abort())
             .count()
             > 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn job(owner: &str, state: TaskState) -> Job {
+        let task = Task {
+            state,
+            ..Task::new(String::new(), "verify", "v")
+        };
+        Job {
+            owner: Some(owner.to_owned()),
+            request: String::new(),
+            progress: Progress(Arc::new(Mutex::new(task))),
+            abort: tokio::spawn(async {}).abort_handle(),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_lesser_role_neither_displaces_results_nor_takes_the_last_slot() {
+        let mut jobs = vec![job("admin", TaskState::Done)];
+        for _ in 0..2 * JOBS_MAX {
+            assert!(make_room(&mut jobs, false).is_ok());
+            jobs.push(job("monitoring", TaskState::Failed));
+        }
+        assert_eq!((jobs.len(), jobs[0].owner.as_deref()), (JOBS_MAX, Some("admin")));
+        while make_room(&mut jobs, false).is_ok() {
+            jobs.push(job("monitoring", TaskState::Running));
+        }
+        assert!(make_room(&mut jobs, true).is_ok());
+        jobs.push(job("admin", TaskState::Running));
+        assert!(make_room(&mut jobs, true).is_err());
     }
 }
