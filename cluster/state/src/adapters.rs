@@ -3,9 +3,10 @@
 //! The map only says where they are. Their attachments are in their own data directories.
 
 use serde::{Deserialize, Serialize};
-use weft_proto::id::HostId;
+use weft_proto::id::{HostId, NodeId};
 
-use crate::{ClusterState, Refusal, Reply, invalid, names};
+use crate::map::NodeState;
+use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid, names};
 
 /// Most managed adapters of a cluster.
 pub const ADAPTERS_MAX: usize = 4096;
@@ -22,6 +23,26 @@ pub struct ManagedAdapter {
     pub id: HostId,
     /// The name of the credential that it presents, in a secure cluster.
     pub credential: Option<String>,
+}
+
+impl ClusterMap {
+    /// Returns each managed adapter with its name and the nodes that probe its address. Two nodes probe each adapter, so that a
+    /// node's own network fault raises no warning about adapters.
+    #[doc(hidden)]
+    pub fn probed_adapters(&self) -> impl Iterator<Item = (&String, &ManagedAdapter, Vec<NodeId>)> {
+        let nodes = self
+            .nodes
+            .values()
+            .filter(|node| node.state == NodeState::Up && !node.witness);
+        let nodes = Vec::from_iter(nodes.map(|node| node.id));
+        self.adapters
+            .iter()
+            .enumerate()
+            .map(move |(index, (name, adapter))| {
+                let probers = (index..index + nodes.len().min(2)).map(|index| nodes[index % nodes.len()]);
+                (name, adapter, probers.collect())
+            })
+    }
 }
 
 impl ClusterState {

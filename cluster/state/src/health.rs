@@ -2,12 +2,15 @@
 //!
 //! The leader computes the health on request, from the state and the agents' reports. It takes no action on the result.
 
+mod adapters;
 mod backups;
 mod check;
 mod dedup;
 mod drives;
+mod findings;
 mod fitness;
 mod nodes;
+mod outage;
 mod pools;
 mod protection;
 mod replication;
@@ -37,9 +40,12 @@ use crate::report::{AgentReport, HealingProgress, IoRates, Reports, TierWrites};
 use crate::time::Clocks;
 use crate::{ClusterMap, ClusterState};
 
-use check::Findings;
 pub use check::{Check, Code, SUBJECTS_MAX, Severity};
 pub use dedup::Savings;
+#[doc(hidden)]
+pub use findings::CheckGroup;
+use findings::Findings;
+use outage::Outage;
 pub use tiers::TierStatus;
 use tolerance::Margins;
 pub use tolerance::Tolerance;
@@ -174,6 +180,7 @@ impl Recovery {
             total.progress.rebalance_bytes += part.progress.rebalance_bytes;
             total.progress.done_bytes += part.progress.done_bytes;
             total.progress.blocked = total.progress.blocked.max(part.progress.blocked);
+            total.progress.is_unplanned |= part.progress.is_unplanned;
             total.bytes_per_second += part.bytes_per_second;
             total.waiting_bytes += part.waiting_bytes;
         }
@@ -223,8 +230,14 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
     services::check_schedules(map, unix_now, &mut found);
     backups::check(map, reports, unix_now, &mut found);
     replication::check(map, reports, unix_now, &mut found);
-    drives::check(map, reports, |drive| Some(state.used_mib(drive)), &mut found);
-    nodes::check_nodes(map, reports, unix_now, &mut found);
+    let outage = Outage {
+        map,
+        used_mib: &|drive| Some(state.used_mib(drive)),
+        needed: &volumes.needed_drives,
+    };
+    drives::check(outage, reports, &mut found);
+    nodes::check_nodes(outage, reports, unix_now, &mut found);
+    adapters::check(map, reports, &mut found);
     nodes::check_agents(map, reports, &mut found);
     fitness::check(map, reports, &mut found);
     nodes::check_releases(map, reports, &mut found);
@@ -258,8 +271,13 @@ pub fn assess_agent(map: &ClusterMap, node: NodeId, report: &AgentReport, unix_n
     let mut found = Findings::default();
     check_current(map, &mut found);
     let volumes = volumes::assess_reported(map, &reports, unix_now, &mut found);
-    drives::check(map, &reports, |_| None, &mut found);
-    nodes::check_nodes(map, &reports, unix_now, &mut found);
+    let outage = Outage {
+        map,
+        used_mib: &|_| None,
+        needed: &volumes.needed_drives,
+    };
+    drives::check(outage, &reports, &mut found);
+    nodes::check_nodes(outage, &reports, unix_now, &mut found);
     nodes::check_agents(map, &reports, &mut found);
     fitness::check(map, &reports, &mut found);
     shutdown::check(map, &reports, &mut found);
@@ -291,6 +309,7 @@ impl ClusterHealth {
         let Volumes {
             volumes,
             missing_drives,
+            ..
         } = volumes;
         Self {
             status: HealthStatus::of(&checks),

@@ -126,6 +126,10 @@ pub struct AgentStatus {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pending_sync: Option<PendingSync>,
+    /// The managed adapters that this agent probes and cannot connect to, by name.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub silent_adapters: BTreeMap<String, crate::fitness::Symptom>,
 }
 
 /// How long an agent remembers a stall.
@@ -339,6 +343,10 @@ pub struct HealingProgress {
     pub done_bytes: u64,
     /// Why some of the remaining data cannot move now.
     pub blocked: Option<Blocked>,
+    /// The owner has not yet planned the rebalancing for the present drives, so `rebalance_bytes` may be too low.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unplanned: bool,
 }
 
 impl HealingProgress {

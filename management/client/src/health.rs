@@ -281,6 +281,10 @@ impl NoLeader {
                      others; otherwise start their agents"
                 )
             });
+            // With a majority of the nodes up, the silent agents may be no voters.
+            if 2 * down.len() >= agents.len() {
+                checks[0].causes = vec![Code::NodeDown.label().to_owned()];
+            }
             checks.push(check(
                 Code::NodeDown.label(),
                 Severity::Error,
@@ -348,5 +352,6 @@ pub(crate) fn check(
         action: action.to_owned(),
         count: subjects.len(),
         subjects,
+        causes: Vec::new(),
     }
 }

@@ -25,6 +25,9 @@ pub struct Marked {
     /// The protection or retention that volumes have lost beyond what the change asked for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// What must be added before the data of drives that were marked out can be rebuilt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub blocked: Option<String>,
 }
 
 impl Marked {
@@ -36,6 +39,7 @@ impl Marked {
             drives_down: down.map(|drive| drive.name.clone()).collect(),
             changed,
             warnings: Vec::new(),
+            blocked: None,
         }
     }
 }
@@ -62,7 +66,10 @@ impl Client {
         } else {
             vec![set_out(&found, true)]
         };
-        Ok(Marked::new(&map, &found, self.propose_all(commands).await?))
+        Ok(Marked {
+            blocked: map.missing_spare(&found.drives),
+            ..Marked::new(&map, &found, self.propose_all(commands).await?)
+        })
     }
 
     /// Undoes [`Client::mark_out`] and cancels a drain.

@@ -215,6 +215,8 @@ impl Management {
                     .map(Access::Peer);
                 self.exchange(&adapter, stream, peer, cluster, access).await;
             }
+            // The nodes' health probes connect and close.
+            Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {}
             Err(error) => denials::record("adapter", peer, &Denial::Handshake(error.to_string())),
         }
     }

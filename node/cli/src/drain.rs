@@ -35,9 +35,14 @@ impl Session {
             if marked.drives.is_empty() {
                 return format!("{target} has no drives, so there is nothing to rebuild\n");
             }
+            let rebuild = match &marked.blocked {
+                Some(spare) => format!("its data cannot all be rebuilt yet; {spare}"),
+                None => {
+                    "its data is rebuilt on other drives; follow that with `weft rebuild watch`".to_owned()
+                }
+            };
             format!(
-                "{target} is {}: its data is rebuilt on other drives; follow that with `weft rebuild watch`, or undo it \
-                 with `weft {} in {}`\n",
+                "{target} is {}: {rebuild}. To undo this, run `weft {} in {}`\n",
                 if marked.changed { "out" } else { "already out" },
                 target.noun(),
                 target.name()

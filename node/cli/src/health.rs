@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use weft_client::{AgentHealth, HealthReport, format_count};
-use weft_state::health::{Check, HealthStatus, Severity};
+use weft_state::health::{CheckGroup, HealthStatus, Severity};
 use weft_state::redundancy::VolumeHealth;
 
 use super::{Failure, Result, Session};
@@ -20,38 +20,39 @@ impl Session {
     }
 }
 
-/// Formats the verdict, each check with its action, and what single agents know.
+/// Formats the verdict, each cause with its consequences and its action, and what single agents know.
 pub(super) fn health_text(health: &HealthReport) -> String {
     let mut text = format!("health   {}\n", health.status.label());
     text.extend(health.may_fail.map(|tolerance| format!("may fail {tolerance}\n")));
-    text.extend(
-        health
-            .checks
-            .iter()
-            .map(|check| format!("\n{}", check_text(check, ""))),
-    );
+    let groups = CheckGroup::of(&health.checks);
+    text.extend(groups.iter().map(|group| format!("\n{}", group_text(group, ""))));
     text.extend(health.agents.iter().map(agent_text));
     text
 }
 
-/// Formats the verdict with one line for each check that is more than a note.
+/// Formats the verdict with the causes that are more than a note, and their consequences.
 pub(super) fn summary_text(health: &HealthReport) -> String {
-    let (notes, findings): (Vec<_>, Vec<_>) = health
-        .checks
-        .iter()
-        .partition(|check| check.severity == Severity::Note);
+    let (notes, findings): (Vec<_>, Vec<_>) = CheckGroup::of(&health.checks)
+        .into_iter()
+        .partition(|group| group.severity() == Severity::Note);
     let mut text = format!("health   {}", health.status.label());
-    if !findings.is_empty() {
-        text += "; `weft health` says what to do";
-    } else if !notes.is_empty() {
+    if findings.len() > 1 {
+        text += "; `weft health` says what to do about each finding";
+    } else if findings.is_empty() && !notes.is_empty() {
         text += &format!("; `weft health` has {}", format_count(notes.len(), "note"));
     }
     text += "\n";
-    text.extend(
-        findings
+    for group in &findings {
+        text += &format!("         - {}\n", group.cause.message);
+        let consequences = group
+            .consequences
             .iter()
-            .map(|check| format!("         - {}\n", check.message)),
-    );
+            .filter(|check| check.severity > Severity::Note);
+        text.extend(consequences.map(|check| format!("           - {}\n", check.message)));
+    }
+    if let Some(first) = findings.first() {
+        text += &format!("         to do: {}\n", first.cause.action);
+    }
     text
 }
 
@@ -65,27 +66,28 @@ pub(super) fn counts_text(counts: &BTreeMap<VolumeHealth, usize>) -> String {
     counts.join(", ")
 }
 
-fn check_text(check: &Check, indent: &str) -> String {
-    let (
-        severity,
-        Check {
-            code,
-            message,
-            action,
-            ..
-        },
-    ) = (check.severity.label(), check);
-    format!("{indent}{severity:7}  {code}: {message}\n{indent}         to do: {action}\n")
+fn group_text(group: &CheckGroup<'_>, indent: &str) -> String {
+    let cause = group.cause;
+    let mut text = format!(
+        "{indent}{:7}  {}: {}\n",
+        group.severity().label(),
+        cause.code,
+        cause.message
+    );
+    let consequences = group.consequences.iter();
+    text.extend(consequences.map(|check| format!("{indent}         - {}: {}\n", check.code, check.message)));
+    text + &format!("{indent}         to do: {}\n", cause.action)
 }
 
 fn agent_text(agent: &AgentHealth) -> String {
     let mut text = format!("\nagent    {} ({}): {}\n", agent.node, agent.address, agent.state);
     if !agent.volumes_by_health.is_empty() {
         text += &format!(
-            "         volumes as far as it knows: {}\n",
+            "         volumes as far as the agent knows: {}\n",
             counts_text(&agent.volumes_by_health)
         );
     }
-    text.extend(agent.checks.iter().map(|check| check_text(check, "         ")));
+    let groups = CheckGroup::of(&agent.checks);
+    text.extend(groups.iter().map(|group| group_text(group, "         ")));
     text
 }

@@ -67,13 +67,41 @@ impl fmt::Display for LinkFault {
             Port::Data => "data",
             Port::Control => "control",
         };
-        let symptom = match self.symptom {
-            Symptom::Refused => "connections are refused",
-            Symptom::NoConnection => "connections get no reply",
-            Symptom::NoAnswer => "connections open, but no agent answers",
-            Symptom::LargeFramesLost => "large frames are lost, small ones pass; check the MTU",
-        };
-        write!(f, "{port} port {}: {symptom}", self.address)
+        write!(f, "{port} port {}: {}", self.address, self.symptom)
+    }
+}
+
+impl fmt::Display for Symptom {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Refused => "connections are refused",
+            Self::NoConnection => "connections get no reply",
+            Self::NoAnswer => "connections open, but no agent answers",
+            Self::LargeFramesLost => "large frames are lost, small ones pass; check the MTU",
+        })
+    }
+}
+
+impl LinkFault {
+    /// Says what to do about this fault of an address of the node called `node`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn advice(&self, node: &str) -> String {
+        let address = &self.address;
+        match self.symptom {
+            Symptom::Refused => format!(
+                "the agent on {node} does not listen at {address}; read the agent's log, and check the addresses in its \
+                 configuration. If the agent does listen there, a firewall rejects the connections"
+            ),
+            Symptom::NoConnection => {
+                format!("check the cables, the routes and the firewalls on the way to {address}")
+            }
+            Symptom::NoAnswer => format!(
+                "the agent on {node} hangs, or another program or a proxy has {address}; read the agent's log, and restart \
+                 the agent if it hangs"
+            ),
+            Symptom::LargeFramesLost => format!("set one MTU on every port on the way to {address}"),
+        }
     }
 }
 

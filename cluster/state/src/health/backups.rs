@@ -1,24 +1,29 @@
 //! The checks of scheduled backups.
 
-use super::check::{Code, Findings, Severity};
+use super::check::{Code, Severity};
+use super::findings::Findings;
 use crate::ClusterMap;
 use crate::report::Reports;
 use crate::services::format_interval;
 
 pub(super) fn check(map: &ClusterMap, reports: &Reports, unix_now: u64, found: &mut Findings) {
-    let mut warn = |code, subject: &str, detail: &str, action: &str| {
-        found.add(code, Severity::Warning, subject, detail, action)
-    };
     for (name, status) in &map.repositories {
         let is_configured = reports
             .iter()
             .any(|(node, report)| !map.is_witness(*node) && report.agent.repositories.contains(name));
         if status.runner.is_none() && !is_configured {
-            let action = "start a node that has it under [[api.repository]], or add it to the configuration of another";
-            warn(Code::RepositoryFailing, name, "no node that is up has it", action);
-        } else if let Some(error) = status.error.as_ref().or(status.prune_error.as_ref()) {
-            warn(
+            let action = "start a node that has the repository under [[api.repository]], or add the repository to another node's configuration";
+            found.add(
                 Code::RepositoryFailing,
+                Severity::Warning,
+                name,
+                "no node that is up has it",
+                action,
+            );
+        } else if let Some(error) = status.error.as_ref().or(status.prune_error.as_ref()) {
+            found.add(
+                Code::RepositoryFailing,
+                Severity::Warning,
                 name,
                 error,
                 "remove the cause; the cluster tries again by itself",
@@ -27,28 +32,45 @@ pub(super) fn check(map: &ClusterMap, reports: &Reports, unix_now: u64, found: &
     }
     for (volume, repository, schedule, status) in map.scheduled_backups() {
         let name = &volume.name;
+        let failing = || [(Code::RepositoryFailing, repository.clone())];
         if let Some(error) = &status.error {
             let action = "remove the cause; the cluster tries again by itself";
-            warn(
-                Code::BackupFailed,
-                name,
-                &format!("to {repository}: {error}"),
-                action,
-            );
+            found
+                .add(
+                    Code::BackupFailed,
+                    Severity::Warning,
+                    name,
+                    &format!("to {repository}: {error}"),
+                    action,
+                )
+                .because(failing());
         }
         if status.is_overdue(&schedule, unix_now) {
             let detail = format!(
                 "to {repository}, every {}",
                 format_interval(schedule.every_seconds)
             );
-            let action = "see `weft backup schedule list`; if backups take longer than their interval, choose a longer one";
-            warn(Code::BackupOverdue, name, &detail, action);
+            let runner = map
+                .repositories
+                .get(repository)
+                .and_then(|status| map.nodes.get(&status.runner?));
+            let action = format!(
+                "see `weft backup schedule list`; check that {} can write to the repository at its usual speed, and only if \
+                 so, choose a longer interval",
+                runner.map_or("a node", |node| &node.name)
+            );
+            found
+                .add(Code::BackupOverdue, Severity::Warning, name, &detail, &action)
+                .because(failing());
         }
         if let Some(damage) = &status.damage {
-            let action = "check the repository's disk; the next backup repairs what the volume still has, and \
-                          `weft backup prune VOLUME@BACKUP` deletes a backup that stays damaged";
-            warn(
+            let action = &format!(
+                "check the repository's disk; the next backup repairs what the volume still has, and \
+                 `weft backup prune {name}@BACKUP --repository LOCATION` deletes a backup that stays damaged"
+            );
+            found.add(
                 Code::BackupDamaged,
+                Severity::Warning,
                 name,
                 &format!("in {repository}: {damage}"),
                 action,

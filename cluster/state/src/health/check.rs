@@ -1,7 +1,4 @@
-//! The checks that health consists of, and their grouping.
-
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
+//! The checks that health consists of, and their codes.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -9,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// Most names in [`Check::subjects`].
 pub const SUBJECTS_MAX: usize = 100;
 /// Most names in a message.
-const NAMED_MAX: usize = 5;
+pub(super) const NAMED_MAX: usize = 5;
 
 /// How much a check matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
@@ -52,6 +49,9 @@ pub struct Check {
     /// Number of affected objects.
     #[serde(default)]
     pub count: usize,
+    /// The codes of the checks of which this check is only a consequence. Their actions remove this finding too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub causes: Vec<String>,
 }
 
 impl Check {
@@ -66,6 +66,7 @@ impl Check {
                 .to_owned(),
             subjects: Vec::new(),
             count: 1,
+            causes: Vec::new(),
         }
     }
 }
@@ -91,7 +92,7 @@ macro_rules! codes {
             }
 
             /// Returns the start of the check's message.
-            fn summary(self) -> &'static str {
+            pub(super) fn summary(self) -> &'static str {
                 match self {
                     $(Self::$name => $summary,)*
                 }
@@ -193,48 +194,79 @@ codes! {
     ReplicationFailing = "replication_failing", "replications that do not work";
     ReplicationBehind = "replication_behind", "replications that have missed a recovery point";
     ReplicationPointOld = "replication_point_old", "replications whose other site has stopped copying";
+    AdapterDown = "adapter_down", "managed adapters that do not accept connections";
+    NoTiebreaker = "no_tiebreaker", "the cluster has two servers and no witness, so no volume fails over if this voter fails";
 }
 
-/// Collects findings, and groups them by code and severity.
-#[derive(Default)]
-pub(super) struct Findings(BTreeMap<(Reverse<Severity>, Code), Check>);
-
-impl Findings {
-    /// Adds a finding about the object called `subject`. `detail` may be empty.
-    pub(super) fn add(&mut self, code: Code, severity: Severity, subject: &str, detail: &str, action: &str) {
-        let check = self.0.entry((Reverse(severity), code)).or_insert_with(|| Check {
-            code: code.label().to_owned(),
-            severity,
-            message: code.summary().to_owned(),
-            action: action.to_owned(),
-            subjects: Vec::new(),
-            count: 0,
-        });
-        if check.count < NAMED_MAX {
-            check.message += if check.count == 0 { ": " } else { ", " };
-            check.message += subject;
-            if !detail.is_empty() {
-                check.message += &format!(" ({detail})");
-            }
-        }
-        if check.count < SUBJECTS_MAX {
-            check.subjects.push(subject.to_owned());
-        }
-        check.count += 1;
-    }
-
-    /// Keeps only the findings with these codes.
-    pub(super) fn retain(&mut self, codes: &[Code]) {
-        self.0.retain(|(_, code), _| codes.contains(code));
-    }
-
-    pub(super) fn into_checks(self) -> Vec<Check> {
-        let mut checks: Vec<Check> = self.0.into_values().collect();
-        for check in checks.iter_mut().filter(|check| check.count > NAMED_MAX) {
-            check.message += &format!(" and {} more", check.count - NAMED_MAX);
-        }
-        checks
-    }
+impl Code {
+    /// The checks whose action may name a `weft` command. A test must follow the advice of each
+    /// (`node/tests/agents/advice.rs`), and debug builds panic if another check names a command.
+    #[doc(hidden)]
+    pub const WITH_COMMANDS: &[Self] = &[
+        Self::MetadataOutdated,
+        Self::VolumeLost,
+        Self::VolumeUnavailable,
+        Self::VolumeLocked,
+        Self::DataDamaged,
+        Self::BlocksLost,
+        Self::SecretLost,
+        Self::VolumeCritical,
+        Self::VolumeDegraded,
+        Self::SharedDomain,
+        Self::HealingBlocked,
+        Self::NodeDown,
+        Self::DriveFailed,
+        Self::DriveAbsent,
+        Self::DriveOutdated,
+        Self::DriveUnreachable,
+        Self::DriveSlow,
+        Self::DriveErrors,
+        Self::DriveSmart,
+        Self::DriveOut,
+        Self::DriveDraining,
+        Self::DriveDrained,
+        Self::NodeMaintenance,
+        Self::TooFewVoters,
+        Self::PoolFull,
+        Self::PoolNearlyFull,
+        Self::PoolOvercommitted,
+        Self::PoolGeometry,
+        Self::VolumeUnverified,
+        Self::ScrubOverdue,
+        Self::KeyMissing,
+        Self::ClusterOpen,
+        Self::SecurityUnfinished,
+        Self::CredentialExpiring,
+        Self::AuthorityExposed,
+        Self::SecretRotating,
+        Self::UpgradeUnfinished,
+        Self::NoServerToSpare,
+        Self::NoFailover,
+        Self::RebuildRoomUsed,
+        Self::NoSpareDomain,
+        Self::OutageCapacity,
+        Self::WritesWaitForSpace,
+        Self::CopyStalled,
+        Self::TooManyBands,
+        Self::NodeFlapping,
+        Self::KeyNotStored,
+        Self::BackupOverdue,
+        Self::BackupDamaged,
+        Self::AdapterWithoutSecret,
+        Self::HostWithoutSecret,
+        Self::DriveUnused,
+        Self::SharedOvercommitted,
+        Self::DedupStalled,
+        Self::FilterFailed,
+        Self::ProtectionGap,
+        Self::AgentStarved,
+        Self::ClusterShutDown,
+        Self::ReplicationFailing,
+        Self::ReplicationBehind,
+        Self::ReplicationPointOld,
+        Self::AdapterDown,
+        Self::NoTiebreaker,
+    ];
 }
 
 /// Lists the first few of `names`.

@@ -9,7 +9,8 @@ use weft_proto::space::Admission;
 use weft_proto::units::format_bytes;
 
 use super::VolumeStatus;
-use super::check::{Code, Findings, Severity};
+use super::check::{Code, Severity};
+use super::findings::Findings;
 use super::pools::OVERCOMMITTED_WARNING_PERCENT;
 use crate::ClusterState;
 use crate::capacity::PoolCapacity;
@@ -99,7 +100,10 @@ pub(super) fn assess_all(
             .filter_map(|store| store.services.store.as_ref()?.last);
         if pool.dedup && passes.any(|pass| pass.lacked_room) {
             let detail = "the last pass had no room to copy duplicates into the store";
-            let action = "add drives (`weft drive add`), or delete or trim data; then run `weft dedup start`";
+            let action = &format!(
+                "add drives (`weft drive add`), or delete or trim data; then run `weft dedup start {}`",
+                pool.name
+            );
             found.add(Code::DedupStalled, Severity::Note, &pool.name, detail, action);
         }
         let is_short = pool.tight || pool.pressure.admission != Admission::Open;

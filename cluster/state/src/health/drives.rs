@@ -5,18 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_proto::id::DriveId;
 use weft_proto::units::{MIB, format_bytes};
 
-use super::check::{Code, Findings, Severity, list};
-use crate::ClusterMap;
+use super::check::{Code, Severity, list};
+use super::findings::Findings;
+use super::fitness::link_name;
+use super::outage::Outage;
 use crate::map::{Drive, DriveCondition, DriveHome, DriveState, NodeState, Origin};
 use crate::report::Reports;
 
-/// Checks every drive. `used_mib` returns the space that keeps a drive from being removed, if that is known.
-pub(super) fn check(
-    map: &ClusterMap,
-    reports: &Reports,
-    used_mib: impl Fn(DriveId) -> Option<u64>,
-    found: &mut Findings,
-) {
+/// Checks every drive.
+pub(super) fn check(outage: Outage<'_>, reports: &Reports, found: &mut Findings) {
+    let map = outage.map;
     let mut cut_off: BTreeMap<DriveId, Vec<&str>> = BTreeMap::new();
     let mut left_out = BTreeSet::new();
     for (node, report) in reports
@@ -30,7 +28,7 @@ pub(super) fn check(
             let drive = device.drive.and_then(|drive| map.drives.get(&drive));
             let subject = drive.map_or(&node.name, |drive| &drive.name);
             let detail = format!("{} on {}: {}", device.path, node.name, device.reason);
-            let action = "remove the cause, or check that the path leads to the right device; Weft does not write to it meanwhile";
+            let action = "remove the cause, or check that the path leads to the right device; Weft does not write to the device meanwhile";
             found.add(Code::DriveLeftOut, Severity::Warning, subject, &detail, action);
             left_out.extend(device.drive);
         }
@@ -45,7 +43,7 @@ pub(super) fn check(
             continue;
         }
         if !map.in_service(drive) {
-            check_missing(map, drive, used_mib(drive.id), found);
+            check_missing(outage, drive, found);
             continue;
         }
         if map.is_outdated(drive) {
@@ -55,19 +53,31 @@ pub(super) fn check(
         if let Some(nodes) = cut_off.get(&drive.id) {
             let detail = format!("from {}", list(nodes.iter().copied()));
             let action = format!("check the network and the firewall between these nodes and {name}");
-            found.add(Code::DrivePathDown, Severity::Warning, name, &detail, &action);
+            let finding = found.add(Code::DrivePathDown, Severity::Warning, name, &detail, &action);
+            if let Some(home) = map.home_node(drive) {
+                finding.because([(Code::NodeUnreachable, home.name.clone())]);
+                finding.because(
+                    nodes
+                        .iter()
+                        .map(|from| (Code::LinkFault, link_name(from, &home.name))),
+                );
+            }
         }
         if drive.condition == DriveCondition::Slow {
-            let action =
-                format!("check the drive and its link; to replace it, run `weft drive drain {name}`");
+            let action = format!(
+                "check the drive and its link; to replace the drive, {}",
+                outage.way_to_replace(drive)
+            );
             found.add(Code::DriveSlow, Severity::Warning, name, "", &action);
         }
         if let Some(warning) = reports
             .values()
             .find_map(|report| report.drives.smart_warnings.get(&drive.id))
         {
-            let action =
-                format!("check it with `nvme smart-log`; to replace it, run `weft drive drain {name}`");
+            let action = format!(
+                "check the drive with `nvme smart-log`; to replace the drive, {}",
+                outage.way_to_replace(drive)
+            );
             found.add(Code::DriveSmart, Severity::Warning, name, warning, &action);
         }
         if let Some(refusal) = reports
@@ -80,15 +90,15 @@ pub(super) fn check(
         let budget = map.policy.drive_error_budget;
         if budget > 0 && drive.errors > budget {
             let detail = format!("{} errors, {budget} allowed", drive.errors);
-            let action =
-                format!("replace it: `weft drive drain {name} --wait`, then `weft drive remove {name}`");
+            let action = format!("replace the drive: {}", outage.way_to_replace(drive));
             found.add(Code::DriveErrors, Severity::Warning, name, &detail, &action);
         }
-        check_leaving(drive, used_mib(drive.id), found);
+        check_leaving(drive, (outage.used_mib)(drive.id), found);
     }
 }
 
-fn check_missing(map: &ClusterMap, drive: &Drive, used_mib: Option<u64>, found: &mut Findings) {
+fn check_missing(outage: Outage<'_>, drive: &Drive, found: &mut Findings) {
+    let map = outage.map;
     let name = &drive.name;
     let is_home_down = match drive.home {
         DriveHome::Node(node) => map.nodes.get(&node).is_none_or(|node| {
@@ -97,15 +107,16 @@ fn check_missing(map: &ClusterMap, drive: &Drive, used_mib: Option<u64>, found: 
         DriveHome::ThirdParty { .. } => false,
     };
     let (code, repair) = match (drive.state, &drive.home) {
-        (DriveState::Failed, _) => (
+        (DriveState::Failed, _) if outage.is_needed(&[drive]) => (
             Code::DriveFailed,
-            "add a replacement with `weft drive add`, unless that is done".to_owned(),
+            "if the drive still works, reconnect the drive and restart its agent".to_owned(),
         ),
+        (DriveState::Failed, _) => (Code::DriveFailed, "replace the drive".to_owned()),
         // The node's check covers its drives.
         _ if is_home_down => return,
         (DriveState::Online, DriveHome::ThirdParty { address, .. }) => (
             Code::DriveUnreachable,
-            format!("check the target at {address} and the network to it"),
+            format!("check the target at {address} and the network to the target"),
         ),
         (DriveState::Online, DriveHome::Node(_)) => (
             Code::DriveUnreachable,
@@ -113,14 +124,14 @@ fn check_missing(map: &ClusterMap, drive: &Drive, used_mib: Option<u64>, found: 
         ),
         _ => (Code::DriveAbsent, "reconnect the drive".to_owned()),
     };
-    let (detail, next) = match used_mib {
-        Some(0) => ("holds no data", format!("`weft drive remove {name}` removes it")),
-        _ if drive.is_leaving() => (
-            "to be rebuilt",
-            format!("after the rebuild (`weft rebuild watch`), `weft drive remove {name}` removes it"),
-        ),
-        _ => ("", format!("if it is gone for good, run `weft drive out {name}`")),
+    let detail = if outage.is_empty(&[drive]) {
+        "holds no data"
+    } else if drive.is_leaving() {
+        "to be rebuilt"
+    } else {
+        ""
     };
+    let next = outage.unless_it_returns("drive", name, &[drive]);
     found.add(
         code,
         Severity::Warning,
@@ -135,7 +146,7 @@ fn check_leaving(drive: &Drive, used_mib: Option<u64>, found: &mut Findings) {
     // The leader takes back its own mark as soon as the drive returns.
     if drive.out == Some(Origin::Operator) {
         let action = format!(
-            "`weft drive in {name}` uses it again; once it is empty, `weft drive remove {name}` removes it"
+            "to use the drive again, run `weft drive in {name}`; otherwise run `weft drive remove {name}` once the drive is empty"
         );
         found.add(Code::DriveOut, Severity::Warning, name, "", &action);
     } else if drive.draining.is_some() && used_mib == Some(0) {

@@ -1,8 +1,11 @@
 //! The checks of nodes that are half alive, and of the links between nodes.
 
-use super::check::{Code, Findings, Severity, format_seconds};
+use weft_proto::id::NodeId;
+
+use super::check::{Code, Severity, format_seconds};
+use super::findings::Findings;
 use crate::ClusterMap;
-use crate::fitness::{STEADY_TIME, Symptom};
+use crate::fitness::{LinkFault, STEADY_TIME, Symptom};
 use crate::map::NodeState;
 use crate::report::{Reports, Stalls};
 
@@ -18,15 +21,21 @@ pub(super) fn check(map: &ClusterMap, reports: &Reports, found: &mut Findings) {
                 .map_or(0, |incarnation| map.owned_by(incarnation).count());
             let (severity, detail) = match owned {
                 0 => (Severity::Warning, String::new()),
-                _ => (Severity::Error, format!("volumes that it still owns: {owned}")),
+                _ => (
+                    Severity::Error,
+                    format!("volumes that the node still owns: {owned}"),
+                ),
             };
-            let action = format!("check the firewall, the MTU and the network of {name}");
+            let action = match first_fault(reports, node.id) {
+                Some(fault) => fault.advice(name),
+                None => format!("check the network of {name}, and read its agent's log"),
+            };
             found.add(Code::NodeUnreachable, severity, name, &detail, &action);
         }
         if node.fitness.is_flapping() {
             let action = format!(
                 "`weft events` says how {name} failed; if its CPUs are overloaded, raise `weft cluster set --stall-timeout`. \
-                 This ends after {} without a failure, or with `weft node maintenance stop {name}`",
+                 The finding ends after {} without a failure, or with `weft node maintenance stop {name}`",
                 format_seconds(STEADY_TIME.as_secs())
             );
             found.add(Code::NodeFlapping, Severity::Warning, name, "", &action);
@@ -41,22 +50,33 @@ pub(super) fn check(map: &ClusterMap, reports: &Reports, found: &mut Findings) {
                 .faults
                 .iter()
                 .filter(|fault| to.state == NodeState::Up || fault.symptom == Symptom::LargeFramesLost);
-            let detail = Vec::from_iter(faults.map(ToString::to_string)).join("; ");
-            if !detail.is_empty() {
-                let action = format!(
-                    "check the firewalls, the routes and the MTU of every port between {name} and {}",
-                    to.name
-                );
-                found.add(
-                    Code::LinkFault,
-                    Severity::Warning,
-                    &format!("{name} to {}", to.name),
-                    &detail,
-                    &action,
-                );
+            if let Some(first) = faults.clone().next() {
+                let detail = Vec::from_iter(faults.map(ToString::to_string)).join("; ");
+                let subject = link_name(name, &to.name);
+                found
+                    .add(
+                        Code::LinkFault,
+                        Severity::Warning,
+                        &subject,
+                        &detail,
+                        &first.advice(&to.name),
+                    )
+                    .because([Code::NodeUnreachable, Code::NodeDown].map(|code| (code, to.name.clone())));
             }
         }
     }
+}
+
+/// Returns the subject of a finding about the link between two nodes.
+pub(super) fn link_name(from: &str, to: &str) -> String {
+    format!("{from} to {to}")
+}
+
+/// Returns the fault that the probes of `node` have found. Lost frames come first, because they explain the other symptoms.
+pub(super) fn first_fault(reports: &Reports, node: NodeId) -> Option<&LinkFault> {
+    let links = reports.values().filter_map(|report| report.links.get(&node));
+    let faults = links.flat_map(|link| &link.faults);
+    faults.min_by_key(|fault| (fault.symptom != Symptom::LargeFramesLost, fault.port))
 }
 
 fn check_stalls(map: &ClusterMap, name: &str, stalls: Stalls, found: &mut Findings) {

@@ -5,8 +5,11 @@ use std::collections::BTreeMap;
 use weft_proto::units::{MIB, format_bytes};
 
 use super::RaftView;
-use super::check::{Code, Findings, Severity, format_seconds, list};
-use crate::fitness::Link;
+use super::check::{Code, Severity, format_seconds, list};
+use super::findings::Findings;
+use super::fitness::first_fault;
+use super::outage::Outage;
+use crate::fitness::{Link, Symptom};
 use crate::map::{Node, NodeState};
 use crate::report::{AgentStatus, Reports};
 use crate::time::{Clocks, SKEW_SECONDS_MAX};
@@ -22,29 +25,40 @@ fn status<'a>(node: &Node, reports: &'a Reports) -> Option<&'a AgentStatus> {
     reports.get(&node.id).map(|report| &report.agent)
 }
 
-pub(super) fn check_nodes(map: &ClusterMap, reports: &Reports, unix_now: u64, found: &mut Findings) {
-    for node in map.nodes.values() {
-        let name = &node.name;
-        let mut links = reports.values().filter_map(|report| report.links.get(&node.id));
-        if node.state == NodeState::Down && links.any(Link::has_only_control) {
-            let action = format!(
-                "the agent on {name} runs, but hangs or cannot reach the leader; read its log, and check the firewalls and \
-                 the MTU of every port on its way"
-            );
-            found.add(
-                Code::NodeDown,
-                Severity::Warning,
-                name,
-                "its control port is open",
-                &action,
-            );
-        } else if node.state == NodeState::Down {
-            let action = format!(
-                "start the agent on {name}, or check its network if it runs; if the node is gone for good, run \
-                 `weft node out {name}`, and `weft node remove {name}` after the rebuild"
-            );
-            found.add(Code::NodeDown, Severity::Warning, name, "", &action);
+fn check_down(outage: Outage<'_>, node: &Node, reports: &Reports, found: &mut Findings) {
+    let name = &node.name;
+    let drives = outage.map.drives_at(node);
+    let mut links = reports.values().filter_map(|report| report.links.get(&node.id));
+    let runs = links.any(Link::has_only_control);
+    // A server that is off refuses connections or is silent, too.
+    let fault =
+        first_fault(reports, node.id).filter(|fault| runs || fault.symptom == Symptom::LargeFramesLost);
+    let action = match fault {
+        Some(fault) => fault.advice(name),
+        None if node.maintenance_until.is_some() && !outage.is_needed(&drives) => {
+            format!(
+                "when the work is done, start the agent on {name} and run `weft node maintenance stop {name}`"
+            )
         }
+        None => format!(
+            "start the agent on {name}, or check its network if the agent runs; {}",
+            outage.unless_it_returns("node", name, &drives)
+        ),
+    };
+    let detail = if runs { "its control port is open" } else { "" };
+    found.add(Code::NodeDown, Severity::Warning, name, detail, &action);
+}
+
+pub(super) fn check_nodes(outage: Outage<'_>, reports: &Reports, unix_now: u64, found: &mut Findings) {
+    let nodes = outage.map.nodes.values();
+    let mut down = Vec::from_iter(nodes.clone().filter(|node| node.state == NodeState::Down));
+    // A check has the action of its first subject.
+    down.sort_by_cached_key(|node| !outage.is_needed(&outage.map.drives_at(node)));
+    for node in down {
+        check_down(outage, node, reports, found);
+    }
+    for node in nodes {
+        let name = &node.name;
         if let Some(until) = node.maintenance_until {
             let detail = format!("{} left", format_seconds(until.saturating_sub(unix_now)));
             let action = format!("when the work is done, run `weft node maintenance stop {name}`");
@@ -217,6 +231,15 @@ pub(super) fn check_voters(
         }
     }
     let voters = raft.voters.len();
+    let cause = |name: &String, impairment: &Impairment| {
+        let code = match impairment {
+            Impairment::Down => Code::VoterDown,
+            Impairment::Stopped => Code::RaftStopped,
+            Impairment::DiskStalled(_) => Code::SystemDiskStalled,
+            Impairment::Behind(_) | Impairment::Late(_) => Code::VoterLagging,
+        };
+        (code, name.clone())
+    };
     // A voter whose agent is starting counts as down, and votes all the same.
     if 2 * working.len() <= voters
         && impaired
@@ -225,43 +248,63 @@ pub(super) fn check_voters(
     {
         for (name, impairment) in impaired {
             let action = "bring these voters back; the other findings say how";
-            found.add(
-                Code::NoWorkingMajority,
-                Severity::Error,
-                name,
-                &impairment.to_string(),
-                action,
-            );
+            found
+                .add(
+                    Code::NoWorkingMajority,
+                    Severity::Error,
+                    name,
+                    &impairment.to_string(),
+                    action,
+                )
+                .because([cause(name, &impairment)]);
         }
     } else if working.len() < voters && working.len() <= voters / 2 + 1 {
         for name in &working {
             let action = "bring the other voters back before you stop any of these";
-            found.add(Code::NoVoterToSpare, Severity::Warning, name, "", action);
+            found
+                .add(Code::NoVoterToSpare, Severity::Warning, name, "", action)
+                .because(impaired.iter().map(|(name, impairment)| cause(name, impairment)));
         }
     }
+    check_voter_count(map, raft, found);
+    working.len().saturating_sub(voters / 2 + 1)
+}
+
+fn check_voter_count(map: &ClusterMap, raft: &RaftView, found: &mut Findings) {
+    let voters = raft.voters.len();
     let configured = map
         .cluster
         .as_ref()
         .map_or(0, |cluster| usize::from(cluster.settings.voters));
-    if voters < configured {
-        // A small cluster cannot have more.
-        let (severity, action) = match map.nodes.len() < configured {
-            true => (
-                Severity::Note,
-                "add nodes, or lower the number with `weft cluster set --voters`",
-            ),
-            false => (
-                Severity::Warning,
-                "start the agents that are down; the leader then adds voters",
-            ),
-        };
-        found.add(
-            Code::TooFewVoters,
-            severity,
-            &format!("{voters} of {configured}"),
-            "",
-            action,
-        );
+    if voters >= configured {
+        return;
     }
-    working.len().saturating_sub(voters / 2 + 1)
+    let subject = format!("{voters} of {configured}");
+    if map.nodes.len() >= configured {
+        let action = "start the agents that are down; the leader then adds voters";
+        let finding = found.add(Code::TooFewVoters, Severity::Warning, &subject, "", action);
+        return finding.because(map.nodes_down());
+    }
+    // A small cluster cannot have more voters.
+    let possible = if map.nodes.len() >= 3 { 3 } else { 1 };
+    let accept = format!("run `weft cluster set --voters {possible}`");
+    let servers = map.nodes.values().filter(|node| !node.witness);
+    if map.nodes.len() == 2 && servers.count() == 2 && map.existing_volumes().next().is_some() {
+        let action = format!(
+            "join a third machine, which may be a small witness without drives (`weft join`, then `weft node witness`); to \
+             accept the risk, {accept}"
+        );
+        for voter in raft.voters.iter().filter_map(|voter| map.nodes.get(voter)) {
+            found.add(Code::NoTiebreaker, Severity::Warning, &voter.name, "", &action);
+        }
+    }
+    let action = format!("add nodes, or {accept}");
+    let finding = found.add(Code::TooFewVoters, Severity::Note, &subject, "", &action);
+    finding.because(missing_tiebreaker(map));
+}
+
+/// Returns the findings that a cluster of two servers without a witness may have.
+pub(super) fn missing_tiebreaker(map: &ClusterMap) -> impl Iterator<Item = (Code, String)> {
+    let nodes = map.nodes.values().take(2);
+    nodes.map(|node| (Code::NoTiebreaker, node.name.clone()))
 }

@@ -7,7 +7,8 @@ use weft_proto::id::PoolId;
 use weft_proto::space::Stall;
 use weft_proto::units::{MIB, format_bytes};
 
-use super::check::{Code, Findings, Severity, list};
+use super::check::{Code, Severity, list};
+use super::findings::Findings;
 use super::owner_report;
 use crate::admission::{RebuildRoom, bands_max};
 use crate::capacity::{PoolCapacity, default_fits, installed_domains, recommended_geometry};
@@ -36,7 +37,7 @@ pub(super) fn assess_all(
         if capacity.provisioned_bytes > 0 {
             let advice = || advice(state, pool, reports);
             check_capacity(pool, &capacity, advice, found);
-            check_failures(pool, &capacity, advice, found);
+            check_failures(&state.map, pool, &capacity, advice, found);
             check_volumes(state, pool, reports, found);
             check_quarantine(state, pool, found);
         }
@@ -75,11 +76,11 @@ fn check_capacity(pool: &Pool, capacity: &PoolCapacity, advice: impl Fn() -> Str
             format_bytes(capacity.total_bytes)
         );
         let action = if (1..capacity.provisioned_bytes).contains(&pool.quota_bytes) {
-            "raise the quota (`weft pool set --quota`) before hosts fill their volumes"
+            format!("raise the quota with `weft pool set {name} --quota` before hosts fill their volumes")
         } else {
-            "add drives (`weft drive add`) before hosts fill their volumes"
+            "add drives (`weft drive add`) before hosts fill their volumes".to_owned()
         };
-        found.add(Code::PoolOvercommitted, severity, name, &detail, action);
+        found.add(Code::PoolOvercommitted, severity, name, &detail, &action);
     }
 }
 
@@ -132,7 +133,13 @@ fn advice(state: &ClusterState, pool: &Pool, reports: &Reports) -> String {
 }
 
 /// Compares the data with what would fit after a failure.
-fn check_failures(pool: &Pool, capacity: &PoolCapacity, advice: impl Fn() -> String, found: &mut Findings) {
+fn check_failures(
+    map: &ClusterMap,
+    pool: &Pool,
+    capacity: &PoolCapacity,
+    advice: impl Fn() -> String,
+    found: &mut Findings,
+) {
     let name = &pool.name;
     let excess = |fitting: Option<u64>, when: &str| {
         let fitting = fitting.filter(|bytes| *bytes < capacity.stored_bytes)?;
@@ -143,7 +150,8 @@ fn check_failures(pool: &Pool, capacity: &PoolCapacity, advice: impl Fn() -> Str
         ))
     };
     if let Some(detail) = excess(capacity.degraded_bytes, "on the drives in service") {
-        return found.add(Code::OutageCapacity, Severity::Warning, name, &detail, &advice());
+        let finding = found.add(Code::OutageCapacity, Severity::Warning, name, &detail, &advice());
+        return finding.because(map.causes_of_outage(pool));
     }
     let accept = || {
         format!(
@@ -187,7 +195,8 @@ fn check_volumes(state: &ClusterState, pool: &Pool, reports: &Reports, found: &m
                 "{}; or run `weft volume flatten {name} --cancel`",
                 advice(state, pool, reports)
             );
-            found.add(Code::CopyStalled, Severity::Warning, name, &detail, &action);
+            let finding = found.add(Code::CopyStalled, Severity::Warning, name, &detail, &action);
+            finding.because([Code::PoolFull, Code::PoolNearlyFull].map(|code| (code, pool.name.clone())));
         }
         // The clients that fill these volumes rename them at the end.
         let is_partial = name.ends_with(".importing") || name.contains(".restoring-");
@@ -200,13 +209,13 @@ fn check_volumes(state: &ClusterState, pool: &Pool, reports: &Reports, found: &m
             .is_some_and(|filling| filling.writer == 0);
         if is_abandoned || is_partial && volume.allows(Operation::Provision) && is_idle() {
             let action = format!(
-                "run the restore again to resume it, or free the space with `weft volume delete {name}`"
+                "run the restore again to resume, or free the space with `weft volume delete {name}`"
             );
             found.add(
                 Code::CopyStalled,
                 Severity::Note,
                 name,
-                "nothing writes to it",
+                "nothing writes to the volume",
                 &action,
             );
         }

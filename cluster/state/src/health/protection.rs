@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use weft_proto::id::VolumeId;
 
-use super::check::{Code, Findings, Severity};
+use super::check::{Code, Severity};
 use super::dedup::STORE_DAMAGE_ACTION;
+use super::findings::Findings;
 use super::{Tolerance, VolumeStatus};
 use crate::map::{Node, Volume};
 use crate::model::{Closing, Gap, Need, Operation, Protection, Source, SourceRole};
@@ -76,7 +77,14 @@ fn check_unreadable(volume: &Volume, source: Source<'_>, found: &mut Findings) {
         }
         (SourceRole::Store, None) => "its shared blocks read as errors; restore it from a backup",
     };
-    found.add(code, Severity::Error, &volume.name, &detail, action);
+    let finding = found.add(code, Severity::Error, &volume.name, &detail, action);
+    let causes = [Code::VolumeUnavailable, Code::VolumeLocked, Code::FilterFailed];
+    finding.because(
+        source
+            .volume
+            .into_iter()
+            .flat_map(|source| causes.map(|code| (code, source.name.clone()))),
+    );
 }
 
 /// Names the snapshots of `volume` that may have lost blocks, and the first source from which it may inherit damaged or lost
@@ -84,20 +92,23 @@ fn check_unreadable(volume: &Volume, source: Source<'_>, found: &mut Findings) {
 fn check_damage(state: &ClusterState, volume: &Volume, found: &mut Findings) {
     const SNAPSHOT_ACTION: &str = "export each to find the blocks that cannot be read; in a clone, rewrite those from a \
                                    backup and run `weft volume flatten`; then delete the snapshots";
-    const POINT_ACTION: &str = "the next cycle replaces such a point; `weft replication sync` at the replicas' site starts that cycle";
     let name = &volume.name;
     let snapshots = volume.services.snapshots.values();
     for snapshot in snapshots.filter(|snapshot| snapshot.may_lack_blocks) {
         let subject = format!("{name}@{}", snapshot.name);
+        let action = match snapshot.point.and(volume.services.replication.as_ref()) {
+            Some(replication) => &format!(
+                "the next cycle replaces such a point; `weft replication sync {}` at the replicas' site starts that cycle",
+                replication.group
+            ),
+            None => SNAPSHOT_ACTION,
+        };
         found.add(
             Code::BlocksLost,
             Severity::Warning,
             &subject,
             "may have lost blocks",
-            match snapshot.point {
-                Some(_) => POINT_ACTION,
-                None => SNAPSHOT_ACTION,
-            },
+            action,
         );
     }
     let sources = state.all_sources(volume);

@@ -2,7 +2,8 @@
 
 use weft_proto::units::format_bytes;
 
-use super::check::{Code, Findings, Severity, format_seconds};
+use super::check::{Code, Severity, format_seconds};
+use super::findings::Findings;
 use crate::ClusterMap;
 use crate::map::Volume;
 use crate::report::Reports;
@@ -15,8 +16,9 @@ const OLD_POINT_GRACE_SECONDS: u64 = 3600;
 pub(super) fn check(map: &ClusterMap, reports: &Reports, unix_now: u64, found: &mut Findings) {
     for group in map.replication_groups() {
         let name = group.name();
-        let mut warn =
-            |code, detail: &str, action: &str| found.add(code, Severity::Warning, name, detail, action);
+        let mut warn = |code, detail: &str, action: &str| {
+            found.add(code, Severity::Warning, name, detail, action);
+        };
         if let Some(problem) = problem_of(map, reports, &group) {
             let action = "remove the cause, which `weft replication status` shows in full; the cluster tries again by itself";
             warn(Code::ReplicationFailing, &problem, action);
@@ -28,14 +30,21 @@ pub(super) fn check(map: &ClusterMap, reports: &Reports, unix_now: u64, found: &
             );
             let paused = if group.plan().is_paused { ", paused" } else { "" };
             let detail = format!("a failover would lose {lag}{paused}");
-            let action = "see `weft replication status`; resume a paused replication, and give a slow replication more \
-                          bandwidth or a longer interval";
+            let action = &if group.plan().is_paused {
+                format!("run `weft replication resume {name}`")
+            } else {
+                format!(
+                    "see `weft replication status {name}`; give a slow replication more bandwidth or a longer interval"
+                )
+            };
             warn(Code::ReplicationBehind, &detail, action);
         }
         if let Some(detail) = old_point_of(reports, &group, unix_now) {
-            let action = "see `weft replication status` at the other site; if that site is gone for good, free the space with \
-                          `weft replication delete`";
-            warn(Code::ReplicationPointOld, &detail, action);
+            let action = format!(
+                "see `weft replication status` at the other site; if that site is gone for good, free the space with \
+                          `weft replication delete {name}`"
+            );
+            warn(Code::ReplicationPointOld, &detail, &action);
         }
     }
 }

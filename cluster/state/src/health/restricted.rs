@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use weft_proto::id::PoolId;
 
-use super::check::{Check, Code, Findings, Severity};
+use super::check::{Check, Code, Severity};
+use super::findings::Findings;
 use super::{ClusterHealth, HealthStatus, protection};
 use crate::ClusterMap;
 use crate::map::Volume;

@@ -2,26 +2,51 @@
 
 use std::collections::BTreeSet;
 
-use super::check::{Code, Findings, Severity};
+use super::check::{Code, Severity};
+use super::findings::Findings;
 use crate::ClusterMap;
 use crate::hosts::HostKind;
-use crate::secrets::{Holder, list};
+use crate::map::DriveState;
+use crate::names::shell_word;
+use crate::secrets::{Holder, Kind, list};
 
 pub(super) fn check(map: &ClusterMap, found: &mut Findings) {
     for (holder, status) in &map.secrets {
-        let (_, name) = holder.noun_and_name();
+        let (noun, name) = holder.noun_and_name();
+        // A command names an external target by one of its drives.
+        let argument = match holder {
+            Holder::Host(host) => shell_word(&host.to_string()),
+            Holder::Target { .. } => {
+                let drives = map
+                    .drives
+                    .values()
+                    .filter(|drive| drive.state != DriveState::Removed);
+                let mut drives =
+                    drives.filter(|drive| Holder::of_drive(&drive.home).as_ref() == Some(holder));
+                drives
+                    .next()
+                    .map_or_else(|| "DRIVE".to_owned(), |drive| drive.name.clone())
+            }
+        };
         let command = match holder {
             Holder::Host(_) => "weft host secret",
             Holder::Target { .. } => "weft drive secret",
         };
         if !status.lost.is_empty() {
+            let files = String::from_iter(status.lost.iter().map(|kind| match kind {
+                Kind::Host => " --dhchap-secret-file FILE",
+                Kind::Controller => " --dhchap-ctrl-secret-file FILE",
+                Kind::TlsPsk => " --tls-key-file FILE",
+            }));
             let action = match holder {
                 Holder::Host(host) if map.is_managed(holder) => map.how_to_add_secret(host),
                 Holder::Host(_) if map.requires_host_secrets => {
-                    format!("store them again with `{command} import`")
+                    format!("store the secrets again with `{command} import {argument}{files}`")
                 }
                 _ => {
-                    format!("store them again with `{command} import`, or drop them with `{command} remove`")
+                    format!(
+                        "store the secrets again with `{command} import {argument}{files}`, or drop them with `{command} remove {argument}`"
+                    )
                 }
             };
             found.add(
@@ -33,7 +58,7 @@ pub(super) fn check(map: &ClusterMap, found: &mut Findings) {
             );
         }
         if !status.rotating.is_empty() {
-            let action = format!("give it the new secrets, then run `{command} finish`");
+            let action = format!("give the {noun} the new secrets, then run `{command} finish {argument}`");
             found.add(Code::SecretRotating, Severity::Note, &name, "", &action);
         }
     }
@@ -53,7 +78,7 @@ fn check_hosts(map: &ClusterMap, found: &mut Findings) {
         let (code, mut severity) = match map.host_kind(host) {
             HostKind::Adapter(_) => (Code::AdapterWithoutSecret, Severity::Warning),
             _ => {
-                action += ", and give the host that secret before it next reconnects";
+                action += ", and give the host that secret before the host next reconnects; the host needs a kernel with NVMe authentication";
                 (Code::HostWithoutSecret, Severity::Note)
             }
         };

@@ -2,7 +2,8 @@
 
 use std::net::SocketAddr;
 
-use super::check::{Code, Findings, Severity, format_seconds};
+use super::check::{Code, Severity, format_seconds};
+use super::findings::Findings;
 use crate::ClusterState;
 use crate::security::{Holder, Phase};
 
@@ -36,7 +37,7 @@ pub(super) fn check(state: &ClusterState, unix_now: u64, found: &mut Findings) {
             .get(&node.id)
             .and_then(|holder| expiry(holder, unix_now))
         {
-            let action = "the leader should have renewed it; check its clock and its log";
+            let action = "the leader should have renewed the certificate; check the leader's clock and log";
             found.add(
                 Code::CertificateExpiring,
                 Severity::Warning,
@@ -54,9 +55,15 @@ pub(super) fn check(state: &ClusterState, unix_now: u64, found: &mut Findings) {
             } else {
                 Severity::Note
             };
-            let action = format!(
-                "run `weft credential renew` with {name} while it is valid, or `weft credential revoke {name}`"
-            );
+            let certificate = grant.holder.certificate.as_ref();
+            let revoke = format!("`weft credential revoke {name}`");
+            let action = if grant.renews && certificate.is_some_and(|own| !own.is_expired(unix_now)) {
+                format!("run `weft credential renew` with {name} while it is valid, or {revoke}")
+            } else {
+                format!(
+                    "{name} cannot be renewed; run {revoke}, and give its users a new credential if they need one"
+                )
+            };
             found.add(Code::CredentialExpiring, severity, name, &detail, &action);
         }
     }

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::check::{Code, Findings, Severity};
+use super::check::{Code, Severity};
+use super::findings::Findings;
 use crate::ClusterMap;
 use crate::model::Operation;
 use crate::report::Reports;
@@ -80,19 +81,20 @@ pub(super) fn check_filters(map: &ClusterMap, reports: &Reports, found: &mut Fin
 /// Names the volumes whose schedule has stopped taking snapshots.
 pub(super) fn check_schedules(map: &ClusterMap, unix_now: u64, found: &mut Findings) {
     for volume in map.volumes_for(Operation::Schedule) {
-        let is_full = || map.check_snapshot_room(volume, 1).is_err();
+        let is_full = |every| !map.has_room_for_schedule(volume, every);
         let stalled = volume
             .services
             .schedules
             .iter()
             .find(|(every, schedule)| match schedule.last_at {
-                0 => is_full(),
+                0 => is_full(**every),
                 last_at => last_at.saturating_add(2 * **every + SCHEDULE_GRACE_SECONDS) < unix_now,
             });
         if let Some((every, _)) = stalled {
-            let action = match is_full() {
-                true => "delete snapshots: the volume or the cluster has as many as it can have",
-                false => "see why the volume does not serve, or its pool is full",
+            let action = if is_full(*every) {
+                "delete snapshots: the volume or the cluster has reached its limit"
+            } else {
+                "see why the volume is not served, or whether its pool is full"
             };
             let detail = format!("every {}", format_interval(*every));
             found.add(

@@ -1,6 +1,7 @@
 //! The health of a cluster that is shut down: one note, in place of all that follows from servers being off.
 
-use super::check::{Check, Code, Findings, Severity};
+use super::check::{Check, Code, Severity};
+use super::findings::Findings;
 use crate::ClusterMap;
 use crate::map::NodeState;
 use crate::report::Reports;
@@ -55,6 +56,7 @@ impl Check {
             action: "an administrator's `weft health` says which servers it waits for".to_owned(),
             subjects: Vec::new(),
             count: 1,
+            causes: Vec::new(),
         }
     }
 }

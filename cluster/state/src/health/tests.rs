@@ -5,6 +5,7 @@ use weft_proto::id::{BandId, Epoch, IncarnationId};
 use weft_proto::units::MIB;
 
 use super::*;
+use crate::fitness::{Link, LinkFault, Port, Symptom};
 use crate::layout::Quarantined;
 use crate::map::{Drive, DriveCondition, DriveState, NodeState, Origin, Phase, Volume};
 use crate::redundancy::MissingDrives;
@@ -155,6 +156,7 @@ fn a_fresh_cluster_is_ok_without_any_check() {
 fn thin_volumes_a_wide_default_and_a_small_cluster_are_only_notes() {
     let mut cluster = Cluster::new(2, 128, geometry(1, 1));
     cluster.raft.voters = BTreeSet::from([OWNER]);
+    cluster.checked.accept(Command::SetVoters { voters: 1 });
     cluster
         .checked
         .state
@@ -165,12 +167,7 @@ fn thin_volumes_a_wide_default_and_a_small_cluster_are_only_notes() {
         .geometry = geometry(4, 2);
     assert_eq!(
         cluster.codes(),
-        [
-            "too_few_voters",
-            "pool_overcommitted",
-            "pool_geometry",
-            "no_failover"
-        ]
+        ["pool_overcommitted", "pool_geometry", "no_failover"]
     );
     assert_eq!(cluster.health().status, HealthStatus::Ok);
     assert!(
@@ -187,12 +184,157 @@ fn a_node_that_is_down_earns_no_advice_of_a_narrower_code() {
     cluster.kill(3);
     assert_eq!(cluster.health().status, HealthStatus::Warning);
     assert!(!format!("{:?}", cluster.health().checks).contains("--ec"));
+}
+
+#[test]
+fn one_dead_server_is_one_cause_with_one_step() {
+    let mut cluster = Cluster::new(3, 4096, geometry(2, 1));
+    cluster.kill(3);
+    cluster.report();
+    let step = |cluster: &Cluster, consequences: &[&str]| {
+        let checks = cluster.health().checks;
+        let mut groups = CheckGroup::of(&checks);
+        groups.retain(|group| group.severity() > Severity::Note);
+        let codes = Vec::from_iter(groups[0].consequences.iter().map(|check| &check.code));
+        assert_eq!(
+            (groups.len(), &*groups[0].cause.code),
+            (1, "node_down"),
+            "{groups:#?}"
+        );
+        assert_eq!(codes, consequences);
+        groups[0].cause.action.clone()
+    };
+    let action = step(&cluster, &["volume_critical", "voter_down", "no_voter_to_spare"]);
+    assert!(
+        action.starts_with("stop no other node; start the agent on node-3"),
+        "{action}"
+    );
+    assert!(action.find("`weft join`").unwrap() < action.find("`weft node out node-3`").unwrap());
+    assert!(!cluster.check(Code::VolumeCritical).action.contains(" out "));
+
+    cluster.drive(3).out = Some(Origin::Operator);
+    cluster.reported().healing.blocked = Some(Blocked::NoSpareDomain);
+    let action = step(
+        &cluster,
+        &[
+            "volume_critical",
+            "healing_blocked",
+            "voter_down",
+            "no_voter_to_spare",
+        ],
+    );
+    assert!(
+        action.contains("`weft join`") && !action.contains("node out"),
+        "{action}"
+    );
+}
+
+#[test]
+fn a_node_whose_data_is_needed_earns_no_advice_to_give_it_up() {
+    let mut cluster = Cluster::roomy();
+    [6, 4, 3].into_iter().for_each(|node| cluster.kill(node));
     assert!(
         cluster
-            .check(Code::VolumeCritical)
+            .check(Code::NodeDown)
             .action
             .contains("`weft node out node-3`")
     );
+    cluster.kill(2);
+    let action = cluster.check(Code::NodeDown).action;
+    assert!(
+        action.contains("do not erase") && !action.contains("`weft"),
+        "{action}"
+    );
+    let checks = cluster.health().checks;
+    let first = CheckGroup::of(&checks).remove(0);
+    assert_eq!(
+        (&*first.cause.code, first.severity()),
+        ("node_down", Severity::Error)
+    );
+}
+
+#[test]
+fn a_consequence_names_the_cause_of_its_own_drives() {
+    let mut cluster = Cluster::roomy();
+    cluster.kill(6);
+    cluster.drive(4).state = DriveState::Failed;
+    assert_eq!(cluster.check(Code::VolumeDegraded).causes, ["drive_failed"]);
+    cluster.kill(3);
+    assert_eq!(
+        cluster.check(Code::VolumeCritical).causes,
+        ["node_down", "drive_failed"]
+    );
+    assert!(cluster.check(Code::NodeDown).causes.is_empty());
+}
+
+#[test]
+fn the_advice_for_a_link_fits_its_symptom() {
+    for (symptom, advice) in [
+        (
+            Symptom::Refused,
+            "the agent on node-3 does not listen at host:4420",
+        ),
+        (
+            Symptom::NoConnection,
+            "check the cables, the routes and the firewalls",
+        ),
+        (Symptom::NoAnswer, "the agent on node-3 hangs"),
+        (Symptom::LargeFramesLost, "set one MTU"),
+    ] {
+        let mut cluster = Cluster::roomy();
+        let fault = LinkFault {
+            port: Port::Data,
+            address: "host:4420".into(),
+            symptom,
+        };
+        let link = Link {
+            faults: vec![fault],
+            is_down: true,
+        };
+        cluster.agent(2).links.insert(NodeId(3), link);
+        cluster.agent(2).drives.unreachable = [DriveId(3)].into();
+        assert!(cluster.check(Code::LinkFault).action.starts_with(advice));
+        assert_eq!(cluster.check(Code::DrivePathDown).causes, ["link_fault"]);
+        cluster.kill(3);
+        assert!(cluster.check(Code::NodeDown).action.contains(advice));
+    }
+}
+
+#[test]
+fn an_adapter_is_down_if_both_probing_nodes_say_so() {
+    let mut cluster = Cluster::roomy();
+    let adapter = crate::adapters::ManagedAdapter {
+        address: "compute:7430".into(),
+        id: weft_proto::id::HostId([1; 16]),
+        credential: None,
+    };
+    cluster
+        .checked
+        .state
+        .map
+        .adapters
+        .insert("compute".into(), adapter);
+    for (node, expected) in [(1, HealthStatus::Ok), (2, HealthStatus::Warning)] {
+        cluster.agent(node).agent.silent_adapters = [("compute".into(), Symptom::Refused)].into();
+        assert_eq!(cluster.health().status, expected);
+    }
+    assert!(
+        cluster
+            .check(Code::AdapterDown)
+            .action
+            .starts_with("start adapter compute")
+    );
+}
+
+#[test]
+fn two_servers_without_a_witness_are_a_warning_until_the_operator_accepts_one_voter() {
+    let mut cluster = Cluster::new(2, 4096, geometry(1, 1));
+    cluster.raft.voters = BTreeSet::from([OWNER]);
+    assert_eq!(cluster.health().status, HealthStatus::Warning);
+    assert_eq!(cluster.check(Code::NoTiebreaker).subjects, ["node-1"]);
+    assert_eq!(cluster.check(Code::NoFailover).causes, ["no_tiebreaker"]);
+    cluster.checked.accept(Command::SetVoters { voters: 1 });
+    assert_eq!(cluster.health().status, HealthStatus::Ok);
 }
 
 #[test]

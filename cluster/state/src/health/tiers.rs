@@ -7,7 +7,8 @@ use weft_proto::id::{PoolId, VolumeId};
 use weft_proto::units::MIB;
 
 use super::VolumeStatus;
-use super::check::{Code, Findings, Severity};
+use super::check::{Code, Severity};
+use super::findings::Findings;
 use crate::classes::format_classes;
 use crate::map::{DriveState, Pool};
 use crate::report::TierWrites;
@@ -52,7 +53,8 @@ pub(super) fn assess_all(
                      slower and wears those drives",
                 )
             };
-            found.add(Code::FastPoolDown, severity, &fast.name, &detail, action);
+            let finding = found.add(Code::FastPoolDown, severity, &fast.name, &detail, action);
+            finding.because(map.causes_of_outage(fast));
         }
         if let Some(shortage) = state.fast_pool_shortage(fast, map.served_by(fast.id)) {
             let action = format!("add drives of class {}", format_classes(&fast.drive_classes()));

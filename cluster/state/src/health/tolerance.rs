@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 use weft_proto::band::Geometry;
 use weft_proto::id::PoolId;
 
-use super::check::{Code, Findings, Severity};
+use super::check::{Code, Severity};
+use super::findings::Findings;
+use super::nodes::missing_tiebreaker;
 use crate::map::{Domain, DomainLevel, NodeState, Pool, Presentation, Volume};
 use crate::redundancy::Failures;
 use crate::{ClusterMap, Feature};
@@ -134,12 +136,22 @@ impl<'a> Margins<'a> {
                 )
             };
             let detail = format!("{geometry} survives {}", tolerance.intact);
-            return found.add(Code::NoServerToSpare, severity, name, &detail, &action);
+            found.add(Code::NoServerToSpare, severity, name, &detail, &action);
+            return;
         }
         let (detail, action) = if self.voters == 0 {
+            let has_one_voter = map
+                .cluster
+                .as_ref()
+                .is_some_and(|cluster| cluster.settings.voters == 1);
+            let first = if has_one_voter {
+                "run `weft cluster set --voters 3`, and "
+            } else {
+                ""
+            };
             (
                 "the cluster would have no leader",
-                "keep three voters running; one may be a witness (`weft node witness`)".to_owned(),
+                format!("{first}keep three voters running; a voter may be a witness (`weft node witness`)"),
             )
         } else if servers == 2 {
             (
@@ -152,7 +164,8 @@ impl<'a> Margins<'a> {
         } else {
             ("too few servers would be left", way_to_failover(pool, geometry))
         };
-        found.add(Code::NoFailover, Severity::Note, name, detail, &action);
+        let finding = found.add(Code::NoFailover, Severity::Note, name, detail, &action);
+        finding.because(missing_tiebreaker(map).chain(map.nodes_down().take(1)));
     }
 }
 

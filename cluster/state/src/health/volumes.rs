@@ -6,10 +6,11 @@ use weft_proto::band::Tier;
 use weft_proto::id::{DriveId, VolumeId};
 use weft_proto::units::format_bytes;
 
-use super::check::{Code, Findings, Severity, format_seconds, list};
+use super::check::{Code, Severity, format_seconds, list};
 use super::dedup::STORE_DAMAGE_ACTION;
+use super::findings::{Cause, Findings, STOP_NOTHING};
 use super::{Margins, Recovery, Tolerance, VolumeStatus};
-use crate::map::{DomainLevel, Drive, DriveHome, NodeState, Phase, Pool, Volume};
+use crate::map::{DomainLevel, Drive, NodeState, Origin, Phase, Pool, Volume};
 use crate::redundancy::{Domains, Failures, MissingDrives, Redundancy, VolumeHealth};
 use crate::report::{AgentReport, Blocked, Reports, VolumeReport};
 use crate::{ClusterMap, ClusterState, Feature};
@@ -32,17 +33,24 @@ pub(crate) fn owner_report<'a>(
 pub(super) struct Volumes {
     pub(super) volumes: BTreeMap<VolumeId, VolumeStatus>,
     pub(super) missing_drives: BTreeSet<DriveId>,
+    /// The missing drives without which a volume cannot be read.
+    pub(super) needed_drives: BTreeSet<DriveId>,
+    /// The advice for each missing drive, which many volumes share.
+    advice: BTreeMap<DriveId, String>,
 }
 
 impl Volumes {
     fn add(&mut self, assessed: Assessed<'_>, unix_now: u64, found: &mut Findings) {
         let status = assessed.status();
-        assessed.check_redundancy(&status, found);
+        assessed.check_redundancy(&status, &mut self.advice, found);
         assessed.check_domains(found);
         assessed.check_healing(found);
         assessed.check_scrub(unix_now, found);
         assessed.check_lost_blocks(found);
         self.volumes.insert(assessed.volume.id, status);
+        if assessed.redundancy.health >= VolumeHealth::Unavailable {
+            self.needed_drives.extend(&assessed.redundancy.missing_drives);
+        }
         self.missing_drives.extend(assessed.redundancy.missing_drives);
     }
 }
@@ -250,7 +258,12 @@ impl Assessed<'_> {
         self.missing_drives().find(|drive| !drive.is_leaving())
     }
 
-    fn check_redundancy(&self, status: &VolumeStatus, found: &mut Findings) {
+    fn check_redundancy(
+        &self,
+        status: &VolumeStatus,
+        advice: &mut BTreeMap<DriveId, String>,
+        found: &mut Findings,
+    ) {
         if status.health == VolumeHealth::Healthy {
             return;
         }
@@ -260,13 +273,17 @@ impl Assessed<'_> {
         let (code, severity, action) = match status.health {
             VolumeHealth::Healthy | VolumeHealth::Degraded => {
                 detail += &format!("; {}", self.spare());
-                (Code::VolumeDegraded, Severity::Warning, self.way_to_redundancy())
+                (
+                    Code::VolumeDegraded,
+                    Severity::Warning,
+                    self.way_to_redundancy(advice),
+                )
             }
             VolumeHealth::Critical => {
                 if drives.is_empty() {
                     detail = "some data depends on one server".to_owned();
                 }
-                let action = format!("stop no other node; {}", self.way_to_redundancy());
+                let action = format!("{STOP_NOTHING}{}", self.way_to_redundancy(advice));
                 (Code::VolumeCritical, Severity::Warning, action)
             }
             VolumeHealth::Unavailable if self.redundancy.health == VolumeHealth::Unavailable => {
@@ -281,28 +298,28 @@ impl Assessed<'_> {
                     .as_ref()
                     .map_or("", |key| &key.cluster_key);
                 detail = format!("needs key {key}");
-                let action = "add that key to the owner's key file or key service; `weft key status` says what it found";
+                let action = "add that key to the owner's key file or key service; `weft key status` says what each node has found";
                 (Code::VolumeLocked, Severity::Error, action.to_owned())
             }
             VolumeHealth::Unavailable if let Some(error) = self.filter_error() => {
                 error.clone_into(&mut detail);
-                let action = "run a program with that filter on the nodes, and give it what it needs there; \
-                              `weft filter list` shows which nodes have it";
+                let action = "run a binary with that filter on the nodes, and install the files that the filter needs; \
+                              `weft filter list` shows which nodes have the filter";
                 (Code::FilterFailed, Severity::Error, action.to_owned())
             }
             VolumeHealth::Unavailable => {
                 let owner = self.volume.phase.owner();
                 let owner = owner.and_then(|owner| self.map.nodes.get(&owner.node));
                 detail = match (owner, self.is_unserved) {
-                    (None, _) => "no node can own it".to_owned(),
+                    (None, _) => "no node can own the volume".to_owned(),
                     (Some(node), _) if node.state == NodeState::Down => {
                         format!("its owner {} is down", node.name)
                     }
-                    (Some(node), true) => format!("its owner {} cannot open it", node.name),
+                    (Some(node), true) => format!("its owner {} cannot open the volume", node.name),
                     (Some(node), false) => format!("its owner {} reaches too few drives", node.name),
                 };
                 let action = format!(
-                    "bring back the nodes and drives that are down; `weft volume show {name}` says what it waits for"
+                    "bring back the nodes and drives that are down; `weft volume show {name}` says what the volume waits for"
                 );
                 (Code::VolumeUnavailable, Severity::Error, action)
             }
@@ -322,29 +339,69 @@ impl Assessed<'_> {
             }
             VolumeHealth::Lost if self.volume.is_store() => {
                 let action = format!(
-                    "if one of {drives} still has its data, reconnect it, and undo `weft drive out` with `weft drive in`; \
-                     otherwise see what is left with `weft volume salvage {name} --dry-run`, and restore the volumes that \
-                     share its blocks from backups"
+                    "{}; otherwise see what is left with `weft volume salvage {name} --dry-run`, and restore the volumes that \
+                     share its blocks from backups",
+                    self.way_to_lost_data(&drives)
                 );
                 (Code::VolumeLost, Severity::Error, action)
             }
             VolumeHealth::Lost => {
                 let action = format!(
-                    "if one of {drives} still has its data, reconnect it, and undo `weft drive out` with `weft drive in`; \
-                     otherwise restore {name} from a backup, or see what is left with `weft volume salvage {name} --dry-run`"
+                    "{}; otherwise restore {name} from a backup, or see what is left with `weft volume salvage {name} --dry-run`",
+                    self.way_to_lost_data(&drives)
                 );
                 (Code::VolumeLost, Severity::Error, action)
             }
         };
-        found.add(code, severity, name, &detail, &action);
+        let finding = found.add(code, severity, name, &detail, &action);
+        // The other findings need more than the return of a drive.
+        if matches!(
+            code,
+            Code::VolumeDegraded | Code::VolumeCritical | Code::VolumeUnavailable
+        ) {
+            finding.because(self.causes());
+        }
     }
 
-    fn way_to_redundancy(&self) -> String {
-        if !self.map.supports(Feature::SelfHealing) {
-            return "bring the missing drives back, or rebuild them with `weft drive out` or `weft node out`; \
-                    automatic rebuilds need `weft upgrade finish`"
-                .to_owned();
+    /// Returns the findings that may explain why the volume lacks redundancy, or is not served.
+    fn causes(&self) -> Vec<Cause> {
+        let mut causes = self.causes_of_missing_drives();
+        if self.map.outdated.is_some() {
+            causes = Vec::from_iter(
+                self.map
+                    .outdated
+                    .iter()
+                    .map(|found| (Code::MetadataOutdated, found.drive.clone())),
+            );
+        } else if causes.is_empty() && self.is_exposed() && !self.is_unserved {
+            causes.push((Code::SharedDomain, self.volume.name.clone()));
+        } else if causes.is_empty() {
+            causes.extend(self.map.nodes_down().take(1));
         }
+        causes
+    }
+
+    fn causes_of_missing_drives(&self) -> Vec<Cause> {
+        let causes = self
+            .missing_drives()
+            .flat_map(|drive| self.map.causes_of_absence(drive));
+        causes.collect()
+    }
+
+    /// Says how a lost volume gets its data back from one of the missing `drives`.
+    fn way_to_lost_data(&self, drives: &str) -> String {
+        let out = self
+            .missing_drives()
+            .find(|drive| drive.out == Some(Origin::Operator));
+        let undo =
+            out.map(|drive| format!(", and mark the drive in, as with `weft drive in {}`", drive.name));
+        format!(
+            "if one of {drives} still has its data, reconnect that drive{}",
+            undo.unwrap_or_default()
+        )
+    }
+
+    fn way_to_redundancy(&self, advice: &mut BTreeMap<DriveId, String>) -> String {
         let Some(drive) = self.awaited_drive() else {
             return match self
                 .report
@@ -354,22 +411,8 @@ impl Assessed<'_> {
                 None => "follow the rebuild with `weft rebuild watch`".to_owned(),
             };
         };
-        if self.map.in_service(drive) {
-            // Taking it out would not repair the link, and costs every other volume its redundancy.
-            return format!(
-                "drive {} is in service, and the volume's owner cannot use it; see the checks of links and drives",
-                drive.name
-            );
-        }
-        let node = match drive.home {
-            DriveHome::Node(node) => self.map.nodes.get(&node),
-            DriveHome::ThirdParty { .. } => None,
-        };
-        let (kind, name) = match node.filter(|node| node.state == NodeState::Down) {
-            Some(node) => ("node", &node.name),
-            None => ("drive", &drive.name),
-        };
-        format!("bring {kind} {name} back, or run `weft {kind} out {name}` to rebuild without waiting for it")
+        let known = advice.entry(drive.id);
+        known.or_insert_with(|| way_back(self.map, drive)).clone()
     }
 
     /// Returns the cause of a blocked move and its remedy, unless another check covers it.
@@ -425,7 +468,7 @@ impl Assessed<'_> {
                     "add drives to pool {} (`weft drive add`), or delete or trim data",
                     pool.name
                 );
-                Some(("the drives that could take it are full".to_owned(), remedy))
+                Some(("the drives that could take the data are full".to_owned(), remedy))
             }
             Blocked::TooManyMissing | Blocked::Damaged => None,
         }
@@ -442,8 +485,8 @@ impl Assessed<'_> {
             list(drives.map(|drive| drive.name.as_str())),
             self.spare()
         );
-        let action = "follow the rebalancing with `weft rebuild watch`; if it is blocked, bring back the nodes \
-                      that are down, or add one";
+        let action = "follow the rebalancing with `weft rebuild watch`; if the rebalancing is blocked, bring back the \
+                      nodes that are down, or add a node";
         found.add(
             Code::SharedDomain,
             Severity::Warning,
@@ -458,13 +501,16 @@ impl Assessed<'_> {
             .report
             .and_then(|report| self.remedy(report.healing.blocked?))
         {
-            found.add(
+            let finding = found.add(
                 Code::HealingBlocked,
                 Severity::Warning,
                 &self.volume.name,
                 &cause,
                 &remedy,
             );
+            if self.report.and_then(|report| report.healing.blocked) == Some(Blocked::NoSpareDomain) {
+                finding.because(self.causes_of_missing_drives());
+            }
         }
     }
 
@@ -476,7 +522,8 @@ impl Assessed<'_> {
         let name = &self.volume.name;
         // A store is sparse, so the size of its lost ranges says nothing.
         if self.volume.is_store() {
-            return found.add(Code::BlocksLost, Severity::Warning, name, "", STORE_DAMAGE_ACTION);
+            found.add(Code::BlocksLost, Severity::Warning, name, "", STORE_DAMAGE_ACTION);
+            return;
         }
         found.add(
             Code::BlocksLost,
@@ -484,7 +531,7 @@ impl Assessed<'_> {
             name,
             &format_bytes(loss.lost_bytes),
             &self.volume.repair_of_replica().unwrap_or_else(|| {
-                format!("`weft volume show {name}` lists them; rewrite them from a backup, or trim them")
+                format!("`weft volume show {name}` lists the lost ranges; rewrite those ranges from a backup, or trim them")
             }),
         );
     }
@@ -529,7 +576,33 @@ impl Assessed<'_> {
             let detail = format!("not verified for {}", format_seconds(age));
             let action =
                 format!("`weft scrub status` shows the progress; `weft scrub start {name}` runs a pass now");
-            found.add(Code::ScrubOverdue, Severity::Warning, name, &detail, &action);
+            let finding = found.add(Code::ScrubOverdue, Severity::Warning, name, &detail, &action);
+            finding.because(self.causes_of_missing_drives());
+        }
+    }
+}
+
+/// Says how volumes get their redundancy back, while the cluster waits for `drive`.
+fn way_back(map: &ClusterMap, drive: &Drive) -> String {
+    if map.in_service(drive) {
+        // Taking the drive out would not repair the link, and would cost every other volume its redundancy.
+        return format!(
+            "the volume's owner cannot use drive {} yet; wait if the drive has just returned, and otherwise see the checks of \
+             links and drives",
+            drive.name
+        );
+    }
+    let (noun, name, drives) = match map.home_node(drive).filter(|node| node.state == NodeState::Down) {
+        Some(node) => ("node", &node.name, map.drives_at(node)),
+        None => ("drive", &drive.name, vec![drive]),
+    };
+    match map.missing_spare(&drives) {
+        None if !map.supports(Feature::SelfHealing) => format!(
+            "bring {noun} {name} back, or run `weft {noun} out {name}` to rebuild; automatic rebuilds need `weft upgrade finish`"
+        ),
+        Some(spare) => format!("bring {noun} {name} back, or {spare}"),
+        None => {
+            format!("bring {noun} {name} back, or run `weft {noun} out {name}` to rebuild without waiting")
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The `Inspect` RPC. It bypasses the admin request queue, because a request may be blocked on a hung drive, which is
 //! just when an operator needs to see the agent's state.
 
+mod adapters;
 mod reporter;
 mod shutdown;
 mod stalls;
@@ -56,6 +57,7 @@ struct ControlState {
     noted_shutdown: Option<LastKnown>,
     rdma_error: Option<String>,
     failing_filters: BTreeMap<String, String>,
+    silent_adapters: BTreeMap<String, weft_state::fitness::Symptom>,
     /// What keeps the agent from its certificate, or from confirming the security phase.
     security_obstacle: Option<String>,
     /// The latest probes of other nodes, and the map that they were made with.

@@ -60,6 +60,7 @@ impl Inspector {
         supervisor::spawn("free-space-watcher", self.clone().watch_free_space(data_dir));
         supervisor::spawn("rdma-watcher", self.clone().watch_rdma());
         supervisor::spawn("filter-watcher", self.clone().watch_filters());
+        supervisor::spawn("adapter-prober", self.clone().probe_adapters());
         supervisor::spawn("link-prober", self.clone().probe_links(client.clone()));
         supervisor::spawn("delay-watcher", self.clone().watch_delays(client.clone()));
         let mut due = time::Instant::now();
@@ -126,6 +127,7 @@ impl Inspector {
             clock: Some(weft_security::clock::system_time()),
             rdma_error: control.rdma_error.clone(),
             failing_filters: control.failing_filters.clone(),
+            silent_adapters: control.silent_adapters.clone(),
             data_dir_free_bytes: control.data_dir_free_bytes,
             failed_task: supervisor::failure().map(str::to_owned),
             raft_error: match &control.monitor {

@@ -1,0 +1,234 @@
+//! Collects the findings about single objects, groups them into checks, and links each consequence to its cause.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::check::{Check, Code, NAMED_MAX, SUBJECTS_MAX, Severity};
+
+/// The start of the action of a check whose consequences leave no failure to spare.
+pub(super) const STOP_NOTHING: &str = "stop no other node; ";
+
+/// Names a finding by its code and its subject.
+pub(super) type Cause = (Code, String);
+
+/// What one check has found about one object.
+pub(super) struct Finding {
+    code: Code,
+    severity: Severity,
+    subject: String,
+    detail: String,
+    action: String,
+    /// The findings that explain this finding, if they exist.
+    causes: Vec<Cause>,
+}
+
+impl Finding {
+    /// Makes this finding a consequence of those `causes` that health finds too.
+    pub(super) fn because(&mut self, causes: impl IntoIterator<Item = Cause>) {
+        self.causes.extend(causes);
+    }
+}
+
+/// Returns the checks that explain a finding of `code`, if they have the same subject.
+fn causes_of_the_same_subject(code: Code) -> &'static [Code] {
+    use Code as C;
+    const UNSERVED: &[Code] = &[
+        C::VolumeUnavailable,
+        C::VolumeLocked,
+        C::FilterFailed,
+        C::VolumeLost,
+    ];
+    match code {
+        C::VoterDown | C::NodeFlapping | C::NodeMaintenance | C::SecurityUnfinished | C::FilterMissing => {
+            &[C::NodeDown]
+        }
+        C::VoterLagging | C::AgentNotReporting => &[C::AgentStarved],
+        C::RaftStopped => &[C::DataDirFull],
+        C::DriveDraining | C::DriveDrained => &[C::DriveErrors, C::DriveSmart, C::DriveSlow],
+        C::DriveSlow => &[C::DriveErrors, C::DriveSmart],
+        C::DriveSmart => &[C::DriveErrors],
+        C::PoolOvercommitted
+        | C::WritesWaitForSpace
+        | C::RebuildRoomUsed
+        | C::OutageCapacity
+        | C::SharedOvercommitted => &[C::PoolFull, C::PoolNearlyFull],
+        C::ScheduleStalled | C::ScrubOverdue | C::BackupFailed => UNSERVED,
+        C::BackupOverdue => &[C::BackupFailed],
+        C::ReplicationBehind => &[C::ReplicationFailing],
+        _ => &[],
+    }
+}
+
+/// The findings of one assessment.
+#[derive(Default)]
+pub(super) struct Findings(Vec<Finding>);
+
+impl Findings {
+    /// Adds a finding about the object called `subject`. `detail` may be empty.
+    pub(super) fn add(
+        &mut self,
+        code: Code,
+        severity: Severity,
+        subject: &str,
+        detail: &str,
+        action: &str,
+    ) -> &mut Finding {
+        debug_assert!(
+            !action.contains("`weft ") || Code::WITH_COMMANDS.contains(&code),
+            "{code:?} advises a command, so add it to Code::WITH_COMMANDS, and a test that follows the advice"
+        );
+        let causes = causes_of_the_same_subject(code).iter();
+        self.0.push_mut(Finding {
+            code,
+            severity,
+            subject: subject.to_owned(),
+            detail: detail.to_owned(),
+            action: action.to_owned(),
+            causes: causes.map(|cause| (*cause, subject.to_owned())).collect(),
+        })
+    }
+
+    /// Keeps only the findings with these codes.
+    pub(super) fn retain(&mut self, codes: &[Code]) {
+        self.0.retain(|finding| codes.contains(&finding.code));
+    }
+
+    /// Returns one check for each code and severity, the most severe check first.
+    pub(super) fn into_checks(self) -> Vec<Check> {
+        let mut groups: BTreeMap<Key, Vec<&Finding>> = BTreeMap::new();
+        for finding in &self.0 {
+            groups.entry(key(finding)).or_default().push(finding);
+        }
+        let found = self
+            .0
+            .iter()
+            .map(|finding| ((finding.code, &*finding.subject), key(finding)));
+        let found = BTreeMap::from_iter(found);
+        let direct = groups
+            .iter()
+            .map(|(key, findings)| (*key, direct_causes(findings, &found)));
+        let direct = BTreeMap::from_iter(direct);
+        let mut checks: BTreeMap<Key, Check> = groups
+            .iter()
+            .map(|(key, findings)| (*key, check(findings)))
+            .collect();
+        for key @ (_, code) in groups.keys() {
+            let roots = root_causes(*key, &direct);
+            let is_last_straw = matches!(code, Code::VolumeCritical | Code::NoVoterToSpare);
+            for root in roots.iter().filter(|_| is_last_straw) {
+                if let Some(root) = checks
+                    .get_mut(root)
+                    .filter(|root| !root.action.starts_with(STOP_NOTHING))
+                {
+                    root.action.insert_str(0, STOP_NOTHING);
+                }
+            }
+            if let Some(check) = checks.get_mut(key) {
+                check.causes = roots.iter().map(|(_, code)| code.label().to_owned()).collect();
+                check.causes.dedup();
+            }
+        }
+        checks.into_values().collect()
+    }
+}
+
+/// Identifies a check, and orders the checks.
+type Key = (Reverse<Severity>, Code);
+
+fn key(finding: &Finding) -> Key {
+    (Reverse(finding.severity), finding.code)
+}
+
+/// Returns the check that consists of `findings`, with the action of the first finding.
+fn check(findings: &[&Finding]) -> Check {
+    let first = findings[0];
+    let named = findings
+        .iter()
+        .take(NAMED_MAX)
+        .map(|finding| match &*finding.detail {
+            "" => finding.subject.clone(),
+            detail => format!("{} ({detail})", finding.subject),
+        });
+    let mut message = format!("{}: {}", first.code.summary(), Vec::from_iter(named).join(", "));
+    if findings.len() > NAMED_MAX {
+        message += &format!(" and {} more", findings.len() - NAMED_MAX);
+    }
+    let subjects = findings.iter().take(SUBJECTS_MAX);
+    Check {
+        code: first.code.label().to_owned(),
+        severity: first.severity,
+        message,
+        action: first.action.clone(),
+        subjects: subjects.map(|finding| finding.subject.clone()).collect(),
+        count: findings.len(),
+        causes: Vec::new(),
+    }
+}
+
+/// Returns the checks that explain `findings`. If one finding has no cause, the check needs its own action, and has no causes.
+fn direct_causes(findings: &[&Finding], found: &BTreeMap<(Code, &str), Key>) -> BTreeSet<Key> {
+    let mut all = BTreeSet::new();
+    for finding in findings {
+        let causes = finding.causes.iter();
+        let mut causes = causes
+            .filter_map(|(code, subject)| found.get(&(*code, subject)))
+            .peekable();
+        if causes.peek().is_none() {
+            return BTreeSet::new();
+        }
+        all.extend(causes);
+    }
+    all
+}
+
+/// Follows the causes of the check `key` to the checks that have no cause.
+fn root_causes(key: Key, direct: &BTreeMap<Key, BTreeSet<Key>>) -> BTreeSet<Key> {
+    let mut reached = BTreeSet::new();
+    let mut pending = Vec::from_iter(&direct[&key]);
+    while let Some(cause) = pending.pop() {
+        if reached.insert(*cause) {
+            pending.extend(&direct[cause]);
+        }
+    }
+    reached.retain(|cause| direct[cause].is_empty());
+    reached
+}
+
+/// A check that has no cause, with the checks that follow from it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckGroup<'a> {
+    /// The check whose action is the next step.
+    pub cause: &'a Check,
+    /// The consequences, the most severe check first.
+    pub consequences: Vec<&'a Check>,
+}
+
+impl<'a> CheckGroup<'a> {
+    /// Puts each of `checks` beneath its first cause, and returns the most severe group first.
+    #[must_use]
+    pub fn of(checks: &'a [Check]) -> Vec<Self> {
+        let cause_of = |check: &Check| {
+            let code = check.causes.first()?;
+            checks
+                .iter()
+                .find(|cause| cause.code == *code && cause.causes.is_empty())
+        };
+        let group = |cause| Self {
+            cause,
+            consequences: checks
+                .iter()
+                .filter(|check| cause_of(check) == Some(cause))
+                .collect(),
+        };
+        let mut groups = Vec::from_iter(checks.iter().filter(|check| cause_of(check).is_none()).map(group));
+        groups.sort_by_key(|group| Reverse(group.severity()));
+        groups
+    }
+
+    /// Returns the highest severity in the group.
+    #[must_use]
+    pub fn severity(&self) -> Severity {
+        let consequences = self.consequences.iter().map(|check| check.severity);
+        consequences.fold(self.cause.severity, Severity::max)
+    }
+}

@@ -1,0 +1,182 @@
+//! Why drives are missing, and what an operator can do about that. The checks of nodes, drives and volumes, and
+//! `weft rebuild`, all take their advice from here.
+
+use std::collections::BTreeSet;
+
+use weft_proto::band::Geometry;
+use weft_proto::id::DriveId;
+
+use super::check::Code;
+use super::findings::Cause;
+use crate::ClusterMap;
+use crate::map::{DomainLevel, Drive, DriveHome, DriveState, Node, NodeState, Origin, Pool};
+use crate::rule::Limit;
+
+/// What is known about the data on the drives that are missing.
+#[derive(Clone, Copy)]
+pub(super) struct Outage<'a> {
+    pub(super) map: &'a ClusterMap,
+    /// Returns the space that keeps a drive from being removed, if that is known.
+    pub(super) used_mib: &'a dyn Fn(DriveId) -> Option<u64>,
+    /// The missing drives without which a volume cannot be read.
+    pub(super) needed: &'a BTreeSet<DriveId>,
+}
+
+impl Outage<'_> {
+    /// Says what to do about the absent `noun` (`node` or `drive`) called `name`, which has `drives`, unless it returns.
+    pub(super) fn unless_it_returns(self, noun: &str, name: &str, drives: &[&Drive]) -> String {
+        if self.is_needed(drives) {
+            let is_out = drives.iter().any(|drive| drive.out == Some(Origin::Operator));
+            let undo = is_out.then(|| format!("run `weft {noun} in {name}`; "));
+            return format!(
+                "{}volumes need the data on {name}, so do not erase, replace or remove the {noun}",
+                undo.unwrap_or_default()
+            );
+        }
+        let has_failed = !drives.is_empty() && drives.iter().all(|drive| drive.state == DriveState::Failed);
+        let condition = if has_failed {
+            String::new()
+        } else {
+            format!("if the {noun} is gone for good, ")
+        };
+        let remove = format!("run `weft {noun} remove {name}`");
+        if self.is_empty(drives) {
+            return format!("{condition}{remove}");
+        }
+        let spare = self.map.missing_spare(drives);
+        let step = match (spare, drives.iter().all(|drive| drive.is_leaving())) {
+            (Some(spare), true) => spare,
+            (Some(spare), false) => format!("{spare}; then run `weft {noun} out {name}`"),
+            (None, true) => format!("follow the rebuild with `weft rebuild watch`, and then {remove}"),
+            (None, false) => {
+                format!("run `weft {noun} out {name}`, and `weft {noun} remove {name}` after the rebuild")
+            }
+        };
+        format!("{condition}{step}")
+    }
+
+    /// Says how to replace a `drive` that is in service.
+    pub(super) fn way_to_replace(self, drive: &Drive) -> String {
+        let name = &drive.name;
+        let remove = format!("`weft drive remove {name}`");
+        if drive.is_leaving() && self.is_empty(&[drive]) {
+            return format!("run {remove}");
+        }
+        let drain = if drive.is_leaving() {
+            format!("follow the drain with `weft rebuild watch`, and then run {remove}")
+        } else {
+            format!("run `weft drive drain {name} --wait`, and then {remove}")
+        };
+        match self.map.missing_spare(&[drive]) {
+            Some(spare) => format!("{spare}; then {drain}"),
+            None => drain,
+        }
+    }
+
+    pub(super) fn is_needed(self, drives: &[&Drive]) -> bool {
+        drives.iter().any(|drive| self.needed.contains(&drive.id))
+    }
+
+    pub(super) fn is_empty(self, drives: &[&Drive]) -> bool {
+        drives.iter().all(|drive| (self.used_mib)(drive.id) == Some(0))
+    }
+}
+
+impl ClusterMap {
+    /// Says what to add before the data of `drives` can move to other drives, or returns `None` if their pools have the failure
+    /// domains for that.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn missing_spare(&self, drives: &[&Drive]) -> Option<String> {
+        let pools = self.pools.values();
+        let mut pools = pools.filter(|pool| drives.iter().any(|drive| pool.uses(drive)));
+        let pool = pools.find(|pool| {
+            let others = self.staying_drives(pool);
+            let others = self.spread(
+                pool,
+                others.filter(|other| drives.iter().all(|drive| drive.id != other.id)),
+            );
+            let mut geometries = self.users_of(pool).map(|(_, geometry)| geometry);
+            let mut seen = Vec::new();
+            geometries.any(|geometry| {
+                let is_new = !seen.contains(&geometry);
+                seen.extend(is_new.then_some(geometry));
+                is_new && others.columns(self.loosest_limit(pool, geometry)) < usize::from(geometry.n())
+            })
+        })?;
+        let is_home_up = drives.iter().all(|drive| self.is_home_up(drive));
+        let addition = match (drives, pool.domain) {
+            ([drive], _) if is_home_up => match self.home_node(drive) {
+                Some(node) => format!("add a drive to {} (`weft drive add`)", node.name),
+                None => "add a drive (`weft drive add`)".to_owned(),
+            },
+            (_, DomainLevel::Rack) => {
+                "join a server with drives in that rack or a new rack (`weft join`)".to_owned()
+            }
+            _ => "join another server with drives (`weft join`)".to_owned(),
+        };
+        Some(format!(
+            "{addition}, because the other drives of pool {} cannot take the data",
+            pool.name
+        ))
+    }
+
+    /// Returns the limit up to which owners rebuild. In a pool of drive domains the limit rises when a server goes out.
+    fn loosest_limit(&self, pool: &Pool, geometry: Geometry) -> Limit {
+        let mut limit = self.rule(pool).limit(geometry);
+        if pool.domain == DomainLevel::Drive && limit.level != DomainLevel::Drive {
+            limit.shards = geometry.m.max(1);
+        }
+        limit
+    }
+
+    pub(super) fn home_node(&self, drive: &Drive) -> Option<&Node> {
+        match drive.home {
+            DriveHome::Node(node) => self.nodes.get(&node),
+            DriveHome::ThirdParty { .. } => None,
+        }
+    }
+
+    /// Returns the drives of `node` that are not removed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn drives_at(&self, node: &Node) -> Vec<&Drive> {
+        let drives = self.drives.values();
+        drives
+            .filter(|drive| drive.state != DriveState::Removed && drive.home == DriveHome::Node(node.id))
+            .collect()
+    }
+
+    /// Returns the findings that may explain why `drive` cannot be used.
+    pub(super) fn causes_of_absence(&self, drive: &Drive) -> Vec<Cause> {
+        let of_drive = [
+            Code::DriveFailed,
+            Code::DriveAbsent,
+            Code::DriveLeftOut,
+            Code::DriveUnreachable,
+            Code::DrivePathDown,
+        ];
+        let mut causes = Vec::from_iter(of_drive.map(|code| (code, drive.name.clone())));
+        if let Some(node) = self
+            .home_node(drive)
+            .filter(|_| drive.state != DriveState::Failed)
+        {
+            causes.extend([Code::NodeDown, Code::NodeUnreachable].map(|code| (code, node.name.clone())));
+        }
+        causes
+    }
+
+    /// Returns the findings that may explain why drives of `pool` are out of service.
+    pub(super) fn causes_of_outage(&self, pool: &Pool) -> Vec<Cause> {
+        let missing = self
+            .installed_drives(pool)
+            .filter(|drive| !self.in_service(drive));
+        missing.flat_map(|drive| self.causes_of_absence(drive)).collect()
+    }
+
+    /// Returns a finding for each node that is down.
+    pub(super) fn nodes_down(&self) -> impl Iterator<Item = Cause> {
+        let down = self.nodes.values().filter(|node| node.state == NodeState::Down);
+        down.map(|node| (Code::NodeDown, node.name.clone()))
+    }
+}
