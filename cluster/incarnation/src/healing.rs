@@ -20,6 +20,7 @@ mod volume;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -74,6 +75,8 @@ pub(crate) struct Healer {
     is_loading: Cell<bool>,
     /// A batch of moves was planned, so the load is needed again as soon as it is done.
     is_rebalancing: Cell<bool>,
+    /// The drives with which moves were last planned, as [`Ownership::usable_drives`] returns them.
+    planned_with: Cell<Option<u64>>,
     cluster_hosts_active: Cell<bool>,
     wakeup: Notify,
 }
@@ -91,6 +94,7 @@ impl Healer {
             load_requested: Cell::new(None),
             is_loading: Cell::new(false),
             is_rebalancing: Cell::new(false),
+            planned_with: Cell::new(None),
             cluster_hosts_active: Cell::new(false),
             wakeup: Notify::new(),
         }
@@ -177,6 +181,10 @@ impl Ownership {
             .filter(|drive| drive.condition == DriveCondition::Slow);
         let slow: BTreeSet<DriveId> = slow.map(|drive| drive.id).collect();
         let mut pools = PoolViews::new(map, &missing);
+        let is_unplanned = !engines.is_empty()
+            && map.supports(Feature::SelfHealing)
+            && map.policy.rebalance_data
+            && (healer.is_rebalancing.get() || healer.planned_with.get() != Some(self.usable_drives(map)));
 
         let mut volumes = healer.volumes.borrow_mut();
         volumes.retain(|id, state| {
@@ -198,6 +206,7 @@ impl Ownership {
             let had_repairs = state.has_repairs();
             let version = self.parts().map.last_version_for(Some(id));
             state.survey_if_due(now, version, volume, &mut pools);
+            state.progress.is_unplanned = is_unplanned;
             log_change(&volume.name, had_repairs, state);
             if state.start_publishing(now) {
                 self.spawn(Rc::clone(self).publish(id, state.engine.clone()));
@@ -235,7 +244,7 @@ impl Ownership {
 
         let has_work = volumes.values().any(VolumeHealer::has_work);
         let is_moving = volumes.values().any(VolumeHealer::is_moving);
-        if self.is_load_due(now, map, has_work, is_moving) {
+        if self.is_load_due(now, map, has_work || is_unplanned, is_moving) {
             self.spawn(Rc::clone(self).poll_load(is_moving));
         }
         has_work
@@ -301,6 +310,8 @@ impl Ownership {
     /// all moves of this node.
     async fn poll_load(self: Rc<Self>, was_moving: bool) {
         let healer = self.healer();
+        // The load may lack a drive that is added meanwhile.
+        let drives = self.usable_drives(&self.map());
         let load = self.parts().metadata.load().await;
         if !was_moving {
             healer.is_rebalancing.set(false);
@@ -316,11 +327,26 @@ impl Ownership {
                 };
                 if !was_moving {
                     self.plan_moves(&self.map(), &load, &held);
+                    healer.planned_with.set(Some(drives));
                 }
             }
         }
         healer.is_loading.set(false);
         healer.wake();
+    }
+
+    /// Returns a hash of the drives that take part in rebalancing, with their sizes and this incarnation's registrations.
+    fn usable_drives(&self, map: &ClusterMap) -> u64 {
+        let incarnation = self.parts().fabric.identity().incarnation;
+        let mut hasher = DefaultHasher::new();
+        for drive in map
+            .drives
+            .values()
+            .filter(|drive| map.in_service(drive) && !drive.is_leaving())
+        {
+            (drive.id, drive.end_mib, drive.is_registered(incarnation)).hash(&mut hasher);
+        }
+        hasher.finish()
     }
 
     /// Plans a batch of moves in each pool that is unevenly full. The leader grants this incarnation no move to the

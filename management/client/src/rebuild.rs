@@ -53,7 +53,12 @@ impl Client {
     pub async fn rebuild_status(&self) -> Result<RebuildStatus> {
         let map = self.observed_map().await?;
         let health = self.assessment(&map).await?;
-        Ok(RebuildStatus::new(&map, &self.metadata_status().await?, &health))
+        let mut status = RebuildStatus::new(&map, &self.metadata_status().await?, &health);
+        if status.done && health.recovery.progress.is_unplanned {
+            status.done = false;
+            status.waiting = Some("waiting for the owners to plan the rebalancing".to_owned());
+        }
+        Ok(status)
     }
 }
 
@@ -127,11 +132,13 @@ fn delay(map: &ClusterMap, awaited: &[&Drive]) -> Option<String> {
         Some(node) => format!("weft node out {}", node.name),
         None => format!("weft drive out {}", first.name),
     };
-    let names: Vec<&str> = awaited.iter().map(|drive| drive.name.as_str()).collect();
-    Some(format!(
-        "waiting for {} to return: {start}; `{command}` starts it now",
-        format_names(&names)
-    ))
+    let names = format_names(&Vec::from_iter(awaited.iter().map(|drive| drive.name.as_str())));
+    let is_planned = map.shutdown.is_some() || node.is_some_and(|node| node.maintenance_until.is_some());
+    Some(match map.missing_spare(awaited) {
+        Some(_) if is_planned => format!("waiting for {names} to return: {start}"),
+        Some(spare) => format!("waiting for {names} to return; for a rebuild, {spare}"),
+        None => format!("waiting for {names} to return: {start}; `{command}` starts the rebuild now"),
+    })
 }
 
 /// Names the volumes whose work the leader does not know yet. Owners of older releases never report.

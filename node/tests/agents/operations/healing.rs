@@ -40,6 +40,23 @@ fn nodes_are_drained_and_lost_and_the_volume_is_reencoded() {
     verify_data(&agents, &subnqn);
 }
 
+#[test]
+fn a_watch_right_after_a_join_ends_when_the_new_drive_has_its_share() {
+    let folder = folder();
+    let mut agents = agents(folder.path(), 3, 128);
+    agents.form(3).unwrap();
+    let subnqn = volume_with(&agents, "v", "64MiB", "2+1");
+    write_data(&agents, &subnqn);
+    let index = agents.add().unwrap();
+    let address = agents.control_addresses().remove(index);
+    expect(&agents, &format!("join --agent {address}"), 0, "");
+    expect(&agents, "rebuild watch --timeout 2m", 0, "nothing is left");
+    let drives = json(&agents, "drive list");
+    let allocated = |index: usize| drives[index]["info"]["allocated_bytes"].as_u64().unwrap();
+    assert!(2 * allocated(index) >= allocated(0), "{drives}");
+    verify_data(&agents, &subnqn);
+}
+
 fn name(agents: &Agents, index: usize) -> String {
     agents.list[index].config.name.clone()
 }
