@@ -11,7 +11,7 @@ use weft_proto::id::{NodeId, VolumeId};
 use weft_state::ClusterMap;
 
 use super::Backups;
-use super::scheduled::{Assignment, Work};
+use super::scheduled::{Assignment, RESPONSE_MAX, Work};
 
 /// Backups that run at once.
 const BACKUPS_MAX: usize = 4;
@@ -45,6 +45,8 @@ struct Runner<'a> {
     /// The volumes that were backed up since the last prune, and when.
     unpruned: BTreeMap<VolumeId, Instant>,
     is_prune_due: bool,
+    /// When the repository was last opened.
+    opened_at: Instant,
     poll_interval: Duration,
 }
 
@@ -67,6 +69,7 @@ pub async fn run_schedules(
         pauses: BTreeMap::new(),
         unpruned: BTreeMap::new(),
         is_prune_due: true,
+        opened_at: Instant::now(),
         poll_interval: Duration::from_secs(1),
     };
     loop {
@@ -191,10 +194,14 @@ impl Runner<'_> {
         self.pauses
             .retain(|task, _| !matches!(task, Task::Backup(volume) if !map.volumes.contains_key(volume)));
         let due = self.due(&map, now);
-        if due.is_empty() && status.error.is_none() && status.id.is_some() || !self.may_start(Task::Open) {
+        // Opening the repository again tells a long task from a task that hangs.
+        let may_hang = !self.running.is_empty() && self.opened_at.elapsed() >= RESPONSE_MAX;
+        let is_needed = !due.is_empty() || may_hang || status.error.is_some() || status.id.is_none();
+        if !is_needed || !self.may_start(Task::Open) {
             return Ok(());
         }
         let opened = self.assignment.open(self.configured, status).await;
+        self.opened_at = Instant::now();
         self.end(Task::Open, Instant::now(), opened.is_ok());
         let work = Rc::new(Work {
             assignment: Rc::clone(&self.assignment),

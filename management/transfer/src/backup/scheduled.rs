@@ -20,6 +20,9 @@ pub(super) struct Assignment {
     pub(super) name: String,
 }
 
+/// A repository that takes longer to open is reported as hanging. Opening reads one small file. Guessed.
+pub(super) const RESPONSE_MAX: std::time::Duration = std::time::Duration::from_secs(20);
+
 impl Assignment {
     pub(super) fn volumes<'a>(
         &self,
@@ -67,11 +70,25 @@ impl Assignment {
                 Err(error) => Err(of_repository(error)),
             }
         };
-        let opened = open.await;
+        let mut open = std::pin::pin!(open);
+        let in_time = tokio::time::timeout(RESPONSE_MAX, &mut open).await;
+        let has_hung = in_time.is_err();
+        let opened = match in_time {
+            Ok(opened) => opened,
+            Err(_) => {
+                let error = format!(
+                    "no response for {} s; check the repository's share, disk or server",
+                    RESPONSE_MAX.as_secs()
+                );
+                self.record(BackupOutcome::Opened(Err(error))).await?;
+                // A further attempt would leave a further thread waiting in the file system.
+                open.await
+            }
+        };
         if opened.as_ref().is_ok_and(Repository::is_new) {
             tracing::info!(repository = self.name, "backup repository created");
         }
-        if opened.is_err() || status.id.is_none() || status.error.is_some() {
+        if opened.is_err() || has_hung || status.id.is_none() || status.error.is_some() {
             self.record(BackupOutcome::Opened(
                 opened
                     .as_ref()
