@@ -28,13 +28,13 @@ pub(crate) struct AdapterArgs {
     pub(crate) command: Option<AdapterCommand>,
     #[command(flatten)]
     pub(crate) control: ControlArgs,
-    /// The directory in which it keeps its attachments.
+    /// The directory in which the adapter keeps its attachments.
     #[arg(long, value_name = "DIR", default_value = "/var/lib/weft-adapter")]
     pub(crate) data_dir: PathBuf,
     /// Its name in host NQNs and messages, which is fixed at its first start. Default: the host name.
     #[arg(long)]
     pub(crate) name: Option<String>,
-    /// Take the guests of the adapter that is running over. That one exits.
+    /// Take over the guests of the running adapter, which then exits.
     #[arg(long)]
     pub(crate) take_over: bool,
     /// The owner of guests' sockets, by name or number. Default: the adapter's user.
@@ -46,7 +46,7 @@ pub(crate) struct AdapterArgs {
     /// The permissions of guests' sockets, in octal.
     #[arg(long, value_name = "MODE", default_value = "0600")]
     pub(crate) socket_mode: String,
-    /// The threads that serve the attachments, 1 to 16. Each can fill one core.
+    /// The threads that serve the attachments, 1 to 16. Each thread can fill one core.
     #[arg(
         long,
         value_name = "COUNT",
@@ -61,7 +61,7 @@ pub(crate) struct AdapterArgs {
     /// cluster also needs a read-only --credential for the adapter.
     #[arg(long, value_name = "IP:PORT", requires = "socket_directory")]
     pub(crate) manage_listen: Option<SocketAddr>,
-    /// A directory under which they may create and remove sockets. May be repeated.
+    /// A directory under which administrators may create and remove sockets. May be repeated.
     #[arg(long, value_name = "DIR", requires = "manage_listen")]
     pub(crate) socket_directory: Vec<PathBuf>,
     /// Exit when standard input closes, so that the adapter does not outlive its parent process.
@@ -81,13 +81,13 @@ pub(crate) struct ControlArgs {
 pub(crate) enum AdapterCommand {
     /// Show the attachments of this server's adapter, their guests and their paths.
     Status(ControlArgs),
-    /// Have the adapter start the program that is installed at its path now, and pass its guests on to it.
+    /// Have the adapter start the binary that is now installed at its path, and pass the guests to the new process.
     Upgrade(ControlArgs),
     /// Give the attachments of this server's adapter the secrets and TLS keys that they lack, while their guests run.
     Secure {
         #[command(flatten)]
         control: ControlArgs,
-        /// Add no TLS keys. Attachments that have one keep it.
+        /// Add no TLS keys. Attachments that have a key keep their key.
         #[arg(long)]
         no_tls: bool,
     },

@@ -56,7 +56,7 @@ pub(crate) const ENVIRONMENT: [(&str, &str); 4] = [
 #[command(name = "weft", version = weft_common::version(), propagate_version = true, max_term_width = 110)]
 #[command(after_help = help_footer())]
 pub(crate) struct Cli {
-    /// Control addresses of one or more agents, separated by commas. The leader need not be among them.
+    /// Control addresses of one or more agents, separated by commas. The list need not include the leader.
     #[arg(
         long,
         global = true,
@@ -68,7 +68,7 @@ pub(crate) struct Cli {
     )]
     pub(crate) cluster: Vec<String>,
 
-    /// The credential to present. Without it the command finds the cluster's own in ~/.config/weft/credentials, and also
+    /// The credential to present. By default the command finds the cluster's credential in ~/.config/weft/credentials, and also
     /// calls open clusters.
     #[arg(long, global = true, value_name = "FILE", env = "WEFT_CREDENTIAL")]
     pub(crate) credential: Option<PathBuf>,
@@ -88,7 +88,7 @@ pub(crate) struct Cli {
 /// The top-level commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run this server's agent in the foreground. On SIGTERM it hands its volumes and the Raft leadership over, then
+    /// Run this server's agent in the foreground. On SIGTERM the agent hands its volumes and the Raft leadership over, then
     /// exits.
     Agent {
         /// The configuration file (TOML).
@@ -98,7 +98,7 @@ pub(crate) enum Command {
         #[arg(long, hide = true)]
         exit_with_stdin: bool,
     },
-    /// Serve volumes to this server's virtual machines, in the foreground. They keep their drives when agents restart or
+    /// Serve volumes to this server's virtual machines, in the foreground. The guests keep their drives when agents restart or
     /// fail.
     Adapter(AdapterArgs),
     /// Run the driver for Kubernetes (CSI) in the foreground.
@@ -111,7 +111,7 @@ pub(crate) enum Command {
     /// Check an agent's configuration file.
     #[command(subcommand)]
     Config(ConfigCommand),
-    /// Find what will hurt on the servers: kernel, limits, drives, clocks and links. It works before `init`, and writes to no
+    /// Check the servers' kernels, limits, drives, clocks and links. The command works before `init`, and writes to no
     /// drive that holds data. Exits with 0 for ok, 1 for a warning, and 2 for an error.
     Doctor(crate::doctor::DoctorArgs),
     /// Create a cluster from one running agent and the drives in its configuration.
@@ -122,7 +122,7 @@ pub(crate) enum Command {
         /// Cluster name: up to 64 letters, digits, `-`, `_` and `.`.
         #[arg(long)]
         name: String,
-        /// Number of Raft voters in the metadata service. `weft cluster set --voters` changes it.
+        /// Number of Raft voters in the metadata service. `weft cluster set --voters` changes the number.
         #[arg(long, default_value_t = 3, value_parser = one_of([("1", 1_u32), ("3", 3), ("5", 5)]))]
         voters: u32,
         /// Overwrite drives that are not empty. Destroys file systems, data of other clusters and any other data.
@@ -142,7 +142,7 @@ pub(crate) enum Command {
         #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = parse_address)]
         join: Vec<String>,
     },
-    /// Add a running agent and the drives in its configuration to the cluster given by --cluster. An agent that is
+    /// Add a running agent and its configured drives to the cluster given by --cluster. An agent that is
     /// already in that cluster only learns these addresses.
     Join {
         /// Control address of the joining agent.
@@ -157,15 +157,15 @@ pub(crate) enum Command {
     },
     /// Show the cluster's health, capacity, I/O and recovery progress.
     Status,
-    /// Show health, capacity, nodes and the busiest volumes, and keep that up to date. Ctrl-C ends it.
+    /// Show health, capacity, nodes and the busiest volumes continuously. Ctrl-C ends the command.
     Top(TopArgs),
     /// Check whether the data is safe, and say what to do if not. Exits with 0 for ok, 1 for a warning, and 2 for an
     /// error, which includes a cluster that cannot be reached.
     Health,
     /// Show the cluster's recent history.
     Events(EventsArgs),
-    /// Write the status, health, events, versions and the findings of `doctor`, and the state and recent log of every agent, to one archive without
-    /// secrets. It works without a leader, and needs an administrator.
+    /// Collect diagnostic data in one archive, without secrets. The archive has the status, health, events, versions, the
+    /// findings of `doctor`, and every agent's state and recent log. The command works without a leader, and needs an administrator.
     SupportBundle(SupportArgs),
     /// Show and change the cluster's settings.
     #[command(subcommand)]
@@ -227,8 +227,8 @@ pub(crate) enum Command {
     /// Follow and finish a rolling upgrade.
     #[command(subcommand)]
     Upgrade(UpgradeCommand),
-    /// Restore lost or outdated metadata from the drives. It uses the agents in --cluster, and finds the others if their
-    /// addresses have not changed. It prints what it has found and asks before it changes anything.
+    /// Restore lost or outdated metadata from the drives. The command uses the agents in --cluster, and finds the other agents if their
+    /// addresses have not changed. The command prints its findings and asks before changing anything.
     Recover(RecoverArgs),
     /// Describe the Prometheus metrics.
     #[command(subcommand)]
@@ -256,10 +256,10 @@ pub(crate) enum Command {
     /// The background work of `volume mount`.
     #[command(hide = true, subcommand)]
     MountHelper(MountHelperCommand),
-    /// Run a cluster on this machine: kill nodes, move a volume and add a node under I/O, lose a node for good,
-    /// rebuild, lose two more, and verify the data.
+    /// Run a cluster on this machine, and show that the data survives failures. Under I/O the demo kills nodes, moves a volume
+    /// and adds a node. The demo then destroys a node, rebuilds, kills two more nodes, and verifies the data.
     Demo(DemoArgs),
-    /// Measure each stage of the data path against its baseline on this machine. Reports only, with no thresholds.
+    /// Measure each stage of the data path against its baseline on this machine. No figure makes the command fail.
     Bench(BenchArgs),
     /// Run one process for `bench`: a volume owner over the given drives, or a drive if none is given. Exits when
     /// standard input closes.

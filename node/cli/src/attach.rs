@@ -77,14 +77,14 @@ pub(crate) struct DriveSockets {
 pub(crate) struct AttachmentArgs {
     /// Volume name, or with --host VOLUME@SNAPSHOT, which is read-only.
     pub(crate) name: String,
-    /// The host's NQN (on Linux: /etc/nvme/hostnqn). White space around it is ignored.
+    /// The host's NQN (on Linux: /etc/nvme/hostnqn). Surrounding white space is ignored.
     #[arg(long, value_name = "NQN", conflicts_with = "guest")]
     pub(crate) host: Option<String>,
     /// Absolute path of the socket at which the virtual machine finds the volume as an NVMe drive.
     #[arg(long, value_name = "PATH", group = "guest")]
     pub(crate) vfio_user: Option<PathBuf>,
-    /// Absolute path of the socket at which the virtual machine finds the volume as a virtio disk, with which it can be
-    /// migrated. This server's `weft adapter` serves it.
+    /// Absolute path of the socket at which the virtual machine finds the volume as a virtio disk, which allows live
+    /// migration. This server's `weft adapter` serves the socket.
     #[arg(long, value_name = "PATH", group = "guest")]
     pub(crate) vhost_user: Option<PathBuf>,
     /// Have this server's `weft adapter` serve the vfio-user socket instead of an agent. Recommended.
@@ -120,7 +120,7 @@ pub(crate) struct AttachArgs {
     /// or adapter polls the doorbells instead, which occupies one CPU core while the guest runs.
     #[arg(long, requires = "vfio_user", conflicts_with = "vhost_user", group = "guest")]
     pub(crate) map_doorbells: bool,
-    /// Attach even if a guest on another server has the volume, or a host has mounted it with Weft. Only for cluster file systems.
+    /// Attach even if a guest on another server has the volume, or a host has mounted the volume with Weft. Only for cluster file systems.
     #[arg(long, requires = "socket", group = "guest")]
     pub(crate) shared: bool,
     /// Attach for a guest that is about to be migrated to this server. Detach the volume on the other server afterwards.

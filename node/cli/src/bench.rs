@@ -20,7 +20,7 @@ pub struct BenchArgs {
     /// For `volume`: its name.
     #[arg(required_if_eq("stage", "volume"))]
     pub(crate) volume: Option<String>,
-    /// For `volume`: also run the loads that write. They destroy its contents.
+    /// For `volume`: also run the loads that write. These loads destroy the volume's contents.
     #[arg(long, requires = "volume")]
     pub(crate) overwrite: bool,
     /// Measure for a shorter time: about a minute for all stages, with wider confidence intervals.
@@ -61,9 +61,9 @@ pub enum BenchStage {
     Agents,
     /// Two data threads with a volume each, and with one volume, beside one thread.
     Threads,
-    /// The metadata of 1,000 servers and 10 million bands, beside a tenth of that. It takes 8 GiB and five minutes, and runs only by name.
+    /// The metadata of 1,000 servers and 10 million bands, beside a tenth of that. This stage takes 8 GiB and five minutes, and runs only by name.
     Scale,
-    /// A volume of a running cluster, from this machine. It only reads, unless told otherwise.
+    /// A volume of a running cluster, from this machine. This stage only reads, unless --overwrite is given.
     Volume,
     /// An NVMe/TCP target with a memory drive.
     Target,
@@ -87,11 +87,11 @@ pub enum BenchStage {
     Fabric,
     /// The volume engine with 100 snapshots, with encryption, and with compression.
     Services,
-    /// A guest through `weft adapter`, beside one through the agent.
+    /// A guest through `weft adapter`, beside a guest through the agent.
     Adapter,
     /// Six whole agents with aged volumes, at 75 % of the stated capacity: the figures that count. Takes up to 20 minutes, and runs only by name.
     Steady,
-    /// A volume with a fast tier before QLC or HDDs, on model drives in simulated time. It runs only by name.
+    /// A volume with a fast tier before QLC or HDDs, on model drives in simulated time. This stage runs only by name.
     Tiers,
 }
 

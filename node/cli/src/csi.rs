@@ -42,13 +42,13 @@ pub(crate) struct CsiArgs {
     /// The name that StorageClasses give as their provisioner.
     #[arg(long, value_name = "NAME", default_value = "csi.weft.io")]
     pub(crate) driver_name: String,
-    /// For the controller: the transport over which nodes connect the volumes that it publishes from now on.
+    /// For the controller: the transport over which nodes connect the volumes that the controller publishes from now on.
     #[arg(long, default_value = "tcp", value_parser = one_of(super::values::TRANSPORTS))]
     pub(crate) transport: weft_proto::fabrics::TransportType,
     /// Serve Prometheus metrics at this address, without authentication. Default: no listener.
     #[arg(long, value_name = "IP:PORT", value_parser = listen_address)]
     pub(crate) metrics_listen: Option<SocketAddr>,
-    /// Serve nothing. Ask the driver at --endpoint whether it is ready, and exit with 0 if it is.
+    /// Serve nothing. Ask the driver at --endpoint for its state, and exit with 0 if the driver is ready.
     #[arg(long, conflicts_with = "metrics_listen")]
     pub(crate) check: bool,
     #[command(flatten)]

@@ -13,7 +13,7 @@ use super::{Failure, Result, Session};
 /// `weft doctor …`
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArgs {
-    /// Control addresses of agents that are in no cluster yet, separated by commas. They are examined together with the agents
+    /// Control addresses of agents that are in no cluster yet, separated by commas. These agents are examined together with the agents
     /// of --cluster and all nodes of their cluster.
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = parse_address)]
     agent: Vec<String>,

@@ -33,7 +33,7 @@ pub(crate) enum DriveCommand {
     List,
     /// Add a local drive with --path, or a namespace of an external NVMe/TCP target with --nvme-tcp.
     Add(DriveAddArgs),
-    /// Test whether a block device of this server, or a namespace of an NVMe-oF target, can be a drive. It needs no
+    /// Test whether a block device of this server, or a namespace of an NVMe-oF target, can be a drive. The command needs no
     /// cluster, and only reads unless --write is given. Exits with 1 if a test fails.
     Check(check::CheckArgs),
     /// Show a drive.
@@ -54,14 +54,14 @@ pub(crate) enum DriveCommand {
         /// Drive name.
         drive: String,
     },
-    /// Move all data off a drive, without lowering redundancy, so that it can be removed.
+    /// Move all data off a drive, without lowering redundancy, so that the drive can be removed.
     Drain {
         /// Drive name.
         drive: String,
         #[command(flatten)]
         args: DrainArgs,
     },
-    /// Remove a drive. Drain it first, or mark it out if it is lost.
+    /// Remove a drive. Drain the drive first, or mark a lost drive out.
     Remove {
         /// Drive name.
         drive: String,
@@ -69,7 +69,7 @@ pub(crate) enum DriveCommand {
         /// not for external drives.
         #[arg(long)]
         erase: bool,
-        /// Absolute path of the drive to erase, if it has changed since the drive was in service.
+        /// Absolute path of the drive to erase, if the path has changed since the drive was in service.
         #[arg(long, requires = "erase")]
         path: Option<PathBuf>,
     },
@@ -89,7 +89,7 @@ pub(crate) struct DriveAddArgs {
     /// Address of an external NVMe/TCP target. Requires --subnqn and --nsid.
     #[arg(long, value_name = "HOST:PORT", requires_all = ["subnqn", "nsid"], value_parser = parse_target)]
     pub(crate) nvme_tcp: Option<String>,
-    /// Address of an external target for NVMe over RDMA. Every agent must reach it. Requires --subnqn and --nsid.
+    /// Address of an external target for NVMe over RDMA. Every agent must reach the target. Requires --subnqn and --nsid.
     #[arg(long, value_name = "HOST:PORT", requires_all = ["subnqn", "nsid"], value_parser = parse_target)]
     pub(crate) nvme_rdma: Option<String>,
     /// Subsystem NQN on the external target.
@@ -104,10 +104,10 @@ pub(crate) struct DriveAddArgs {
     pub(crate) box_name: Option<String>,
     #[command(flatten)]
     pub(crate) secrets: ChapFiles,
-    /// Media class of the drive, by which pools choose it. Default: that of its path in the agent's configuration, or else zoned if it has zones, hdd if it rotates, and otherwise tlc.
+    /// Media class of the drive, by which pools choose their drives. Default: the class in the agent's configuration, or else zoned for a drive with zones, hdd for a rotating drive, and otherwise tlc.
     #[arg(long, value_parser = one_of(CLASSES))]
     pub(crate) class: Option<DriveClass>,
-    /// The unit in which the drive maps its blocks, from 4KiB to 256KiB. Default: the one that it states.
+    /// The unit in which the drive maps its blocks, from 4KiB to 256KiB. Default: the unit that the drive reports.
     #[arg(long, value_name = "SIZE")]
     pub(crate) indirection_unit: Option<weft_proto::media::IndirectionUnit>,
     /// Overwrite a drive that is not empty. Destroys file systems, data of other clusters and any other data.

@@ -12,7 +12,7 @@ use super::{Failure, Result, Session};
 /// `weft events …`
 #[derive(Debug, Args)]
 pub(crate) struct EventsArgs {
-    /// Show only events about the volume, pool, node or drive of this name. It need not exist any more.
+    /// Show only events about the volume, pool, node or drive of this name. The object need not exist any more.
     pub(crate) name: Option<String>,
     /// Number of past events to show, 1 to 8000.
     #[arg(long, short = 'n', value_name = "COUNT", default_value_t = 50)]

@@ -10,9 +10,9 @@ use super::{Result, Session};
 /// `weft filter …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum FilterCommand {
-    /// List the filters, the nodes that lack them, and the volumes that have them.
+    /// List the filters, the nodes that lack each filter, and the volumes that use each filter.
     List,
-    /// Show the filters of a volume, and what they report.
+    /// Show the filters of a volume, and the filters' own reports.
     Show {
         /// Volume name.
         volume: String,
@@ -22,8 +22,8 @@ pub(crate) enum FilterCommand {
 /// The filters that a volume is to get.
 #[derive(Debug, Args)]
 pub(crate) struct FilterArgs {
-    /// A filter that the agents' program has. May be repeated; the first is nearest to the host. They cannot be changed
-    /// later. A clone or a restore gets those of its source too.
+    /// A filter that the agents' binary has. May be repeated; the first is nearest to the host. Filters cannot be changed
+    /// later. A clone or a restore also gets its source's filters.
     #[arg(long, value_name = "NAME[:KEY=VALUE,...]")]
     pub(crate) filter: Vec<FilterSpec>,
 }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use clap::Parser as _;
+use clap::FromArgMatches as _;
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 
@@ -48,7 +48,9 @@ impl Invocation {
     /// Parses the process's arguments. Exits after printing the help, the version or a usage error.
     #[must_use]
     pub fn parse() -> Self {
-        let cli = Cli::parse();
+        let mut command = crate::help::command();
+        let parsed = Cli::from_arg_matches(&command.get_matches_mut());
+        let cli = parsed.unwrap_or_else(|error| error.format(&mut command).exit());
         let json = cli.json;
         match cli.command {
             Command::Agent {

@@ -21,6 +21,7 @@ mod events;
 mod exit;
 mod filter;
 mod health;
+mod help;
 mod invocation;
 mod key;
 mod kubernetes;

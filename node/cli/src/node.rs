@@ -43,7 +43,7 @@ pub(crate) enum NodeCommand {
     },
     /// End the reservation of `weft node ok-to-stop --reserve`.
     Unreserve {
-        /// End the reservation only if it is held under this name.
+        /// End the reservation only if its holder has this name.
         #[arg(long, value_name = "NAME")]
         holder: Option<String>,
     },
@@ -76,7 +76,7 @@ pub(crate) enum NodeCommand {
         #[arg(long)]
         cancel: bool,
     },
-    /// Remove a node and its drives. Drain the node first, or mark it out if it is lost.
+    /// Remove a node and its drives. Drain the node first, or mark a lost node out.
     Remove {
         /// Node name.
         node: String,

@@ -14,6 +14,7 @@ use weft_state::services::format_interval;
 
 use super::drive::CLASSES;
 use super::options::{ConsentArgs, warn};
+use super::output::table;
 use super::values::{one_of, parse_geometry, parse_period, parse_size_limit};
 use super::volume::CODECS;
 use super::{Result, Session};
@@ -33,7 +34,7 @@ fn shards() -> clap::builder::RangedI64ValueParser<u8> {
 #[derive(Debug, Args)]
 pub(crate) struct TierArgs {
     /// Class of the pool's drives. Repeat the option, or separate several classes with commas. Without this option, a new
-    /// pool takes all classes but zoned; once in use, it does not take a drive that is slower than all its drives.
+    /// pool takes all classes but zoned; a pool in use does not take a drive that is slower than all its drives.
     #[arg(long, value_delimiter = ',', value_parser = one_of(CLASSES))]
     class: Vec<DriveClass>,
     /// A pool of faster drives that takes the small writes and the page maps of this pool's volumes.
@@ -68,7 +69,7 @@ pub(crate) enum PoolCommand {
         #[arg(long, default_value = "node", value_parser = one_of(DOMAINS))]
         domain: DomainLevel,
         /// Limit on a stripe's shards in one node or rack, up to M. With 2, 4+2 fits three servers and survives the loss
-        /// of one.
+        /// of one server.
         #[arg(long, value_name = "N", default_value = "1", value_parser = shards())]
         shards_per_domain: u8,
         #[command(flatten)]
@@ -97,7 +98,7 @@ pub(crate) enum PoolCommand {
         /// Default compression of new volumes.
         #[arg(long, value_name = "CODEC", value_parser = one_of(CODECS))]
         compression: Option<Compression>,
-        /// Failure domain level. Stored data moves until it satisfies the new placement rule.
+        /// Failure domain level. Stored data moves until the data satisfies the new placement rule.
         #[arg(long, value_parser = one_of(DOMAINS))]
         domain: Option<DomainLevel>,
         /// Limit on a stripe's shards in one node or rack. A volume never has more than its M shards there.
@@ -208,48 +209,7 @@ impl Session {
                         _ => format!("pool {pool} deleted\n"),
                     });
             }
-            PoolCommand::Show { pool } => {
-                self.output.one(
-                    &self.client.pool(&pool).await?,
-                    |PoolSummary { pool, info, .. }| {
-                        let trash = match pool.trash_seconds {
-                            0 => String::new(),
-                            seconds => format!(" trash {}", format_interval(seconds)),
-                        };
-                        let compression = match pool.compression {
-                            Compression::Off => String::new(),
-                            codec => format!(" compression {codec}"),
-                        };
-                        let shards = match pool.shards_per_domain {
-                            1 => String::new(),
-                            shards => format!(" shards-per-domain {shards}"),
-                        };
-                        let quota = match pool.quota_bytes {
-                            0 => String::new(),
-                            bytes => format!(" quota {}", format_bytes(bytes)),
-                        };
-                        let room = match pool.rebuild_room {
-                            RebuildRoom::Domain => String::new(),
-                            room => format!(" rebuild-room {room}"),
-                        };
-                        let classes = match pool.drive_classes() {
-                            // Omit the default, which is every class except `zoned`.
-                            all if all.len() == CLASSES.len() - 1 => String::new(),
-                            classes => format!(" class {}", format_classes(&classes)),
-                        };
-                        let fast = info
-                            .fast_pool
-                            .as_ref()
-                            .map(|fast| format!(" fast-pool {fast}"))
-                            .unwrap_or_default();
-                        let dedup = if pool.dedup { " dedup on" } else { "" };
-                        format!(
-                            "{} {} domain {}{shards}{trash}{compression}{quota}{room}{classes}{fast}{dedup}\n",
-                            pool.name, pool.geometry, pool.domain
-                        )
-                    },
-                );
-            }
+            PoolCommand::Show { pool } => self.output.one(&self.client.pool(&pool).await?, details_text),
         }
         Ok(())
     }
@@ -345,4 +305,44 @@ impl Session {
         self.output.one(&result, |_| text.clone());
         Ok(())
     }
+}
+
+/// Formats a pool. Each setting has the name of its flag in `weft pool set`.
+fn details_text(PoolSummary { pool, info, .. }: &PoolSummary) -> String {
+    let automatic = if info.automatic_ec {
+        " (follows the number of servers)"
+    } else {
+        ""
+    };
+    let or_none = |value: Option<String>| value.unwrap_or_else(|| "none".to_owned());
+    let may_be_weaker = pool.fast_pool.is_some_and(|fast| fast.may_be_weaker);
+    let fields = [
+        ("name", pool.name.clone()),
+        ("id", pool.id.to_string()),
+        ("volumes", info.volumes.to_string()),
+        ("ec", format!("{}{automatic}", pool.geometry)),
+        ("domain", pool.domain.to_string()),
+        ("shards-per-domain", pool.shards_per_domain.to_string()),
+        ("class", format_classes(&pool.drive_classes())),
+        ("fast-pool", or_none(info.fast_pool.clone())),
+        (
+            "allow-weaker-fast-pool",
+            if may_be_weaker { "yes" } else { "no" }.to_owned(),
+        ),
+        ("compression", pool.compression.to_string()),
+        ("dedup", if pool.dedup { "on" } else { "off" }.to_owned()),
+        (
+            "quota",
+            or_none((pool.quota_bytes > 0).then(|| format_bytes(pool.quota_bytes))),
+        ),
+        ("rebuild-room", pool.rebuild_room.to_string()),
+        (
+            "trash",
+            or_none((pool.trash_seconds > 0).then(|| format_interval(pool.trash_seconds))),
+        ),
+    ];
+    table(
+        &["FIELD", "VALUE"],
+        &fields.map(|(field, value)| vec![field.to_owned(), value]),
+    )
 }

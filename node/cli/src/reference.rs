@@ -8,6 +8,7 @@ use clap::{Arg, Command, CommandFactory as _};
 
 use super::exit::Exit;
 use crate::args::{Cli, ENVIRONMENT};
+use crate::help;
 
 const REGENERATE: &str = "WEFT_BLESS=1 .ci/quick cli --lib reference";
 
@@ -127,6 +128,12 @@ fn command_reference() -> String {
         page += &format!("| {} | {} |\n", exit.code(), cell(&sentence(meaning)));
     }
 
+    page += "\n## Commands by task\n\n| task | commands |\n|---|---|\n";
+    for (task, names) in help::GROUPS {
+        let links = Vec::from_iter(names.iter().map(|name| format!("[{name}](#weft-{name})")));
+        page += &format!("| {task} | {} |\n", links.join(", "));
+    }
+
     for command in subcommands(&weft) {
         describe(&mut page, command, "weft", 2);
     }
@@ -148,6 +155,9 @@ fn describe(page: &mut String, command: &Command, parent: &str, level: usize) {
         let usage = command.clone().render_usage().to_string();
         let usage: Vec<&str> = usage.trim_start_matches("Usage:").split_whitespace().collect();
         *page += &format!("\n`{}`\n{table}", usage.join(" "));
+    }
+    if subcommands(command).next().is_none() {
+        *page += &format!("\n```sh\n{}\n```\n", help::examples(command, &name).join("\n"));
     }
     for subcommand in subcommands(command) {
         describe(page, subcommand, &name, level + 1);
@@ -202,7 +212,10 @@ fn argument_row(arg: &Arg) -> String {
         meaning += &format!(" Environment variable: `{}`.", variable.display());
     }
     format!(
-        "| `{}` | {} | {} |\n",
+        "| {}`{}` | {} | {} |\n",
+        arg.get_short()
+            .map(|short| format!("`-{short}`, "))
+            .unwrap_or_default(),
         cell(&arg.to_string()),
         defaults.join(", "),
         cell(&meaning)

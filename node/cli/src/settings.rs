@@ -67,16 +67,16 @@ pub(crate) struct SettingsArgs {
     /// Whether volumes change their owner, to spread over the nodes and to follow their hosts. Initially on.
     #[arg(long, value_name = "SWITCH", value_parser = one_of(SWITCH))]
     pub(crate) rebalance_owners: Option<bool>,
-    /// Silence after which an agent counts as dead, and its volumes fail over: 1s to 20s. Raise it where the network
+    /// Silence after which an agent counts as dead, and its volumes fail over: 1s to 20s. Raise the value where the network
     /// can be silent for longer. Initially 1s.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) node_timeout: Option<Duration>,
     /// The same for a silent agent whose server still accepts connections: 1s to 20s, and never less than the node timeout.
-    /// Raise it where workloads can starve the agents of CPU or memory. Initially 4s.
+    /// Raise the value where workloads can starve the agents of CPU or memory. Initially 4s.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) stall_timeout: Option<Duration>,
     /// Limit on the rate at which freed space is deallocated (trimmed) on each drive: up to 1TiB/s, or off. Initially
-    /// 256MiB/s. After `weft recover` nothing is deallocated until it is set again.
+    /// 256MiB/s. After `weft recover` nothing is deallocated until the rate is set again.
     #[arg(long, value_name = "RATE", value_parser = parse_rate_limit)]
     pub(crate) deallocate_rate: Option<u64>,
 }

@@ -19,10 +19,10 @@ use super::{Result, Session};
 /// `weft setup`
 #[derive(Debug, Args)]
 pub(crate) struct SetupArgs {
-    /// The address of this server at which the other servers and the hosts reach it.
+    /// The address at which the other servers and the hosts reach this server.
     #[arg(long, value_name = "IP")]
     pub(crate) address: IpAddr,
-    /// An empty drive to give to the cluster. Repeat it for each drive. For a name such as /dev/nvme1n1, which can change at a
+    /// An empty drive to give to the cluster. Repeat the option for each drive. For a name such as /dev/nvme1n1, which can change at a
     /// boot, the file gets the drive's link under /dev/disk.
     #[arg(long, value_name = "PATH")]
     pub(crate) drive: Vec<PathBuf>,
@@ -32,13 +32,13 @@ pub(crate) struct SetupArgs {
     /// The node's rack.
     #[arg(long, default_value = "rack1")]
     pub(crate) rack: String,
-    /// Serve the console and the REST API on port 8420 of this address, or of --address if it has no value.
+    /// Serve the console and the REST API on port 8420 of this address, or of --address if the option has no value.
     #[arg(long, value_name = "IP")]
     pub(crate) api: Option<Option<IpAddr>>,
     /// The file with the cluster keys of encrypted volumes.
     #[arg(long, value_name = "FILE")]
     pub(crate) key_file: Option<PathBuf>,
-    /// Any other keys of the configuration, as a JSON object such as {"engine": {"cache_mib": 128}}. They replace the
+    /// Any other keys of the configuration, as a JSON object such as {"engine": {"cache_mib": 128}}. These keys replace the
     /// values of the other options, and null removes a key. The file then has no comments.
     #[arg(long, value_name = "JSON", value_parser = parse_settings)]
     pub(crate) settings: Option<Settings>,

@@ -45,7 +45,7 @@ impl HoldName {
 /// `weft snapshot …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
-    /// Take a snapshot. It copies nothing, and holds every write that was acknowledged before.
+    /// Take a snapshot. A snapshot copies nothing, and holds every write that was acknowledged before.
     Create(SnapshotName),
     /// Take a snapshot of several volumes at one consistent point.
     Group {
@@ -58,7 +58,7 @@ pub(crate) enum SnapshotCommand {
         #[arg(long, short = 'l', conflicts_with = "volumes")]
         selector: Option<Selector>,
     },
-    /// List the snapshots of a volume with the data that each alone holds, or those of all volumes.
+    /// List the snapshots of a volume with the data that only each snapshot holds, or the snapshots of all volumes.
     List {
         /// Volume name.
         volume: Option<String>,
@@ -67,7 +67,7 @@ pub(crate) enum SnapshotCommand {
     Delete {
         #[command(flatten)]
         snapshot: SnapshotName,
-        /// Delete it even if hosts are attached to it.
+        /// Delete the snapshot even if hosts are attached.
         #[arg(long)]
         force: bool,
     },
@@ -83,7 +83,7 @@ pub(crate) enum SnapshotCommand {
         volume: String,
         /// A snapshot.
         from: String,
-        /// Another snapshot. Default: the volume as it is.
+        /// Another snapshot. Default: the volume's present contents.
         to: Option<String>,
     },
     /// Take snapshots periodically, and delete the oldest.

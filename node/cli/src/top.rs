@@ -18,7 +18,7 @@ pub(crate) struct TopArgs {
     /// Time between two updates.
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = weft_client::parse::duration)]
     pub(crate) interval: Duration,
-    /// End after this many updates. With --json, each is one line.
+    /// End after this many updates. With --json, each update is one line.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) count: Option<u64>,
 }

@@ -31,7 +31,7 @@ pub(crate) struct ImportArgs {
     #[arg(long, value_name = "BYTES")]
     #[arg(value_parser = one_of([("512", 512_u32), ("4096", 4096)]))]
     pub(crate) block_bytes: Option<u32>,
-    /// raw, qcow2 or vmdk, with .gz, .xz or .zst if it is packed. Default: as the file's name says.
+    /// raw, qcow2 or vmdk, with .gz, .xz or .zst for a packed file. Default: as the file's name says.
     #[arg(long)]
     pub(crate) format: Option<Format>,
     /// Verify the file against sha256:HEX, sha512:HEX or sha3-256:HEX.
@@ -43,7 +43,7 @@ pub(crate) struct ImportArgs {
     /// Print no SHA-256, so that holes take no time.
     #[arg(long, conflicts_with = "checksum")]
     pub(crate) no_checksum: bool,
-    /// Import the bytes as they are, even if they look like another format or an incomplete disk.
+    /// Import the bytes unchanged, even if the file looks like another format or an incomplete disk.
     #[arg(long)]
     pub(crate) force: bool,
 }

@@ -16,7 +16,7 @@ pub(crate) enum TrashCommand {
     Restore {
         /// Its former name, or its entry in the trash.
         name: String,
-        /// Give it another name.
+        /// Give the volume another name.
         #[arg(long = "as", value_name = "NAME")]
         new_name: Option<String>,
     },

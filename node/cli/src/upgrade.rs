@@ -14,7 +14,7 @@ use super::{Result, Session};
 pub(crate) enum UpgradeCommand {
     /// Show the cluster level, and the version and the SHA-256 of each node's program.
     Status,
-    /// Check the signature and the checksums of a release, and that it can run in this cluster.
+    /// Check the signature and the checksums of a release, and that the release can run in this cluster.
     Verify(verify::VerifyArgs),
     /// Print what the signature of a release says about this program.
     #[command(hide = true)]

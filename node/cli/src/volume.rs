@@ -102,13 +102,13 @@ pub(crate) enum VolumeCommand {
         #[arg(long)]
         if_not_exists: bool,
     },
-    /// Create a volume that starts with the contents of a snapshot. Nothing is copied, unless the clone has more parity than the snapshot or is encrypted unlike it: Weft then flattens the clone in the background.
+    /// Create a volume that starts with the contents of a snapshot. Nothing is copied, unless the clone has more parity than the snapshot or is encrypted while the snapshot is not: Weft then flattens the clone in the background.
     Clone(CloneArgs),
     /// Make a clone independent of its snapshot, by copying the blocks that the clone still reads from the snapshot.
     Flatten {
         /// Volume name.
         name: String,
-        /// Stop flattening. The clone keeps its snapshot, and the blocks that were already copied. If Weft had started the flattening, it does not start again.
+        /// Stop flattening. The clone keeps its snapshot, and the blocks that were already copied. If Weft had started the flattening, Weft does not start it again.
         #[arg(long, conflicts_with = "wait")]
         cancel: bool,
         #[command(flatten)]
@@ -128,12 +128,12 @@ pub(crate) enum VolumeCommand {
     Attach(AttachArgs),
     /// Detach a volume from a host or a virtual machine, and close that user's connections.
     Detach(AttachmentArgs),
-    /// Attach a volume to this machine, connect it, and mount its file system. Needs root.
+    /// Attach a volume to this machine, and mount the volume's file system. Needs root.
     Mount(MountArgs),
     /// Undo `weft volume mount`.
     #[command(visible_alias = "umount")]
     Unmount(UnmountArgs),
-    /// Attach a volume to this machine, and connect it as the raw block device /dev/weft/NAME. Needs root.
+    /// Attach a volume to this machine as the raw block device /dev/weft/NAME. Needs root.
     ///
     /// Repeat the command to make the device take on a new size or new secrets.
     Map(MapArgs),
@@ -148,7 +148,7 @@ pub(crate) enum VolumeCommand {
         #[arg(long, value_name = "NODE")]
         to: String,
     },
-    /// Change a volume's pool, erasure code, compression, limits, weight or labels, or unpin it. Hosts keep using the
+    /// Change a volume's pool, erasure code, compression, limits, weight or labels, or remove its pin. Hosts keep using the
     /// volume.
     Set(VolumeSetArgs),
     /// Grow a volume.
@@ -166,15 +166,15 @@ pub(crate) enum VolumeCommand {
         /// New name: up to 128 letters, digits, `-`, `_` and `.`.
         new_name: String,
     },
-    /// Open a volume that has lost more drives than it has parity shards. The lost blocks are listed, and reading them
-    /// fails until they are written again.
+    /// Open a volume that has lost more drives than it has parity shards. The lost blocks are listed, and each
+    /// read of a lost block fails until the block is written again.
     Salvage(SalvageArgs),
     /// Delete a volume and its data. The volume goes to the trash if its pool has a trash, or as long as the volume has
     /// clones or is being exported or backed up.
     Delete {
         /// Volume name.
         name: String,
-        /// Delete the volume even if hosts or virtual machines are attached, or it has snapshots.
+        /// Delete the volume even if hosts or virtual machines are attached, or the volume has snapshots.
         #[arg(long)]
         force: bool,
     },
@@ -297,6 +297,7 @@ impl Session {
         let mut header = vec![
             "VOLUME",
             "ID",
+            "POOL",
             "SIZE",
             "DATA",
             "ALLOCATED",
@@ -519,6 +520,11 @@ fn change_text(change: &VolumeChange, changed: &ChangedVolume) -> String {
             "may flatten"
         };
         text += &format!("Weft {verb} volume {name} to close a gap in its protection\n");
+        if no_flatten {
+            text += &format!(
+                "a flattening that runs for another reason goes on until `weft volume flatten {name} --cancel`\n"
+            );
+        }
     }
     if change.unpin {
         text += &match &changed.unpinned_from {
@@ -553,6 +559,7 @@ fn list_row(details: &VolumeDetails) -> Vec<String> {
     vec![
         volume.name.clone(),
         volume.id.to_string(),
+        details.info.pool.clone(),
         format_bytes(volume.size_bytes),
         data_text(details),
         or_dash(details.allocated_bytes.map(format_bytes)),

@@ -24,7 +24,7 @@ pub(crate) enum ManagedCommand {
         /// Its management address.
         #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
         address: String,
-        /// The name of the credential that it has to prove in a secure cluster. Default: the adapter's name.
+        /// The name of the credential that the adapter must present in a secure cluster. Default: the adapter's name.
         #[arg(long, value_name = "NAME")]
         credential_name: Option<String>,
     },

@@ -20,7 +20,7 @@ use crate::{Result, Session};
 pub(crate) struct UnmountArgs {
     /// Volume name.
     pub(crate) name: String,
-    /// Where it is mounted.
+    /// The mount point.
     pub(crate) directory: PathBuf,
     /// Fail the volume's I/O first, for a volume that was deleted or cannot be reached. What was not synced is lost.
     #[arg(long)]

@@ -32,7 +32,7 @@ const DOWNLOAD_AGAIN: &str = "do not install it; download the release again";
 /// `weft upgrade verify …`
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArgs {
-    /// A file of a release, with SHA256SUMS and SHA256SUMS.minisig beside it; or the directory, for all of its files.
+    /// A file of a release, with SHA256SUMS and SHA256SUMS.minisig in the same directory; or the directory, for all of its files.
     file: PathBuf,
     /// The public key of a builder whom you trust, or a directory of such keys named *.pub.
     #[arg(
@@ -42,7 +42,7 @@ pub(crate) struct VerifyArgs {
         env = "WEFT_RELEASE_KEYS"
     )]
     keys: PathBuf,
-    /// The cluster level that the release must support. With it the command needs no cluster.
+    /// The cluster level that the release must support. With this option the command needs no cluster.
     #[arg(long)]
     level: Option<u32>,
 }

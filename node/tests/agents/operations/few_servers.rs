@@ -63,12 +63,22 @@ fn three_servers_lose_one_after_another_was_away_under_writes() {
         4,
         "volume v is 4+2",
     );
-    expect(
-        &agents,
-        "pool show wide",
-        0,
-        "wide 4+2 domain node shards-per-domain 2\n",
+    let shown = expect(&agents, "pool show wide", 0, "FIELD");
+    let shown = Vec::from_iter(shown.split_whitespace()).join(" ");
+    assert!(
+        shown.contains("ec 4+2 domain node shards-per-domain 2") && shown.ends_with("trash none"),
+        "{shown}"
     );
+    let settings = expect(&agents, "pool set --help", 0, "Example");
+    let (_, flags) = settings.split_once("Options:").unwrap();
+    let flags = flags
+        .lines()
+        .filter_map(|line| line.strip_prefix("      --")?.split(' ').next());
+    let others = "cluster credential bootstrap-secret-file json no-fast-pool allow-less-protection";
+    for flag in flags.filter(|flag| !others.contains(flag)) {
+        assert!(shown.contains(&format!(" {flag} ")), "`pool show` lacks {flag}");
+    }
+    expect(&agents, "volume list", 0, " wide ");
     let subnqn = attach(&agents);
     append(&agents, &subnqn, 0..32);
     agents.kill(2).unwrap();
