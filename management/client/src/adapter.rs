@@ -171,6 +171,14 @@ impl Client {
             )
             .await?
         };
+        let is_encrypted = secrets.contains_key(&weft_state::secrets::Kind::TlsPsk);
+        if was_allowed && !secrets.is_empty() && spec.transport.is_tcp() && spec.tls != is_encrypted {
+            warnings.push(if is_encrypted {
+                "the existing attachment keeps TLS; detach the volume first to turn TLS off".to_owned()
+            } else {
+                "the existing attachment has no TLS; `weft adapter secure` adds TLS".to_owned()
+            });
+        }
         if !was_allowed
             && !spec.shared
             && let Err(error) = self.confirm_only_guest(volume, &host).await

@@ -159,6 +159,14 @@ impl CredentialStore {
 }
 
 impl Client {
+    /// Whether a renewal of `own` extends its lifetime.
+    #[doc(hidden)]
+    pub async fn renews(&self, own: &Credential) -> Result<bool> {
+        let trust = self.explain(self.metadata.trust_list().await).await?;
+        let mut grants = trust.credentials.values();
+        Ok(!grants.any(|grant| grant.holder.key == own.claims().key && !grant.renews))
+    }
+
     /// Whether `own`, which this client presents, is past half its lifetime or of a former authority.
     #[must_use]
     pub fn is_renewal_due(&self, own: &Credential) -> bool {

@@ -130,6 +130,7 @@ fn compare_volume(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> Resul
             Error::refused(format!("volume {name} is being deleted")).with_hint("try again when it is gone")
         );
     }
+    volume.check_allows(Operation::Use)?;
     let wanted = spec.resolve(map)?;
     let mut sizes = [volume.size_bytes, spec.size_bytes].map(format_bytes);
     if sizes[0] == sizes[1] {

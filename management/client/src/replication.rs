@@ -237,6 +237,11 @@ impl Client {
     ) -> Result<ReplicationInfo> {
         let map = self.map().await?;
         let group = group_named(&map, name)?;
+        if group.is_primary() && change.paused == Some(false) && !group.plan().is_paused {
+            return Err(Error::refused(format!(
+                "this site has the primary of {name}, and the other site runs the cycles; run the command there"
+            )));
+        }
         if let Some(peer) = &change.peer {
             let site = self.peer_site(&map, peer).await?;
             group.pair_with(&map, &site).map_err(Error::refused)?;

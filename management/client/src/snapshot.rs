@@ -288,7 +288,13 @@ impl Client {
                 .get(&id)
                 .is_none_or(|found| found.services.pending_revert().is_none())
         };
-        if !self.wait_until(is_done).await?.0 {
+        let (is_done, latest) = self.wait_until(is_done).await?;
+        if !latest.volumes.contains_key(&id) {
+            return Err(Error::refused(format!(
+                "volume {volume} was deleted during the revert"
+            )));
+        }
+        if !is_done {
             let seconds = self.timeout.as_secs();
             return Err(Error::refused(format!(
                 "the revert of volume {volume} did not finish within {seconds} s and is still in progress"

@@ -529,6 +529,7 @@ impl Client {
             self.propose(ServiceCommand::Trash { volume: id, at }.into())
                 .await?;
             let map = self.map().await?;
+            self.wait_for_withdrawals(&map, |volume| volume.id == id).await?;
             trash = map
                 .volumes
                 .get(&id)

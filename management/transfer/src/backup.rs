@@ -122,6 +122,11 @@ impl Backups {
                 .verify(&chosen, |bytes| observer.progress(bytes, None))
                 .await?;
             found.extend(missing.into_iter().map(Verified::missing));
+            if found.is_empty() {
+                return Err(weft_backup::Error::NotFound(
+                    "the repository has no complete backup, so nothing was verified".to_owned(),
+                ));
+            }
             Ok(found)
         };
         verify.await.map_err(of_repository)

@@ -22,7 +22,7 @@ pub(crate) struct RepositoryArgs {
     /// A directory, or s3://BUCKET/PREFIX with the usual AWS_ variables in the environment.
     #[arg(long, short, value_name = "LOCATION")]
     pub(crate) repository: String,
-    /// The key of an encrypted repository, as from `openssl rand -hex 32`. With it a new repository is encrypted.
+    /// The key of an encrypted repository, as from `openssl rand -hex 32`. With this option a new repository is encrypted.
     #[arg(long, value_name = "FILE")]
     pub(crate) key_file: Option<PathBuf>,
 }
@@ -30,7 +30,7 @@ pub(crate) struct RepositoryArgs {
 /// Tells volumes of one name apart.
 #[derive(Debug, Args)]
 pub(crate) struct OriginArgs {
-    /// Only backups of this origin, as `weft backup list` shows it, or of this cluster.
+    /// Only backups of this origin, as shown by `weft backup list`, or of this cluster.
     #[arg(long)]
     origin: Option<String>,
 }
@@ -47,7 +47,7 @@ impl OriginArgs {
 /// `weft backup …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Store what has changed since the last backup. Run it again to resume after an interruption.
+    /// Store what has changed since the last backup. Run the command again to resume after an interruption.
     Create {
         /// A volume, of which a snapshot is taken and kept until its next backup, or one of its snapshots.
         #[arg(value_name = "VOLUME[@SNAPSHOT]")]
@@ -55,20 +55,20 @@ pub(crate) enum BackupCommand {
         /// The name of the backup. Default: that of the snapshot, or the time.
         #[arg(long)]
         name: Option<String>,
-        /// Read and store all data again, which also repairs the backups that share it.
+        /// Read and store all data again, which also repairs the backups that share the data.
         #[arg(long)]
         full: bool,
         #[command(flatten)]
         place: RepositoryArgs,
     },
-    /// List the backups of a volume, or of all volumes. It needs no cluster.
+    /// List the backups of a volume, or of all volumes. The command needs no cluster.
     List {
         /// Volume name.
         volume: Option<String>,
         #[command(flatten)]
         place: RepositoryArgs,
     },
-    /// Create a volume from a backup, in any cluster. Run it again to resume after an interruption.
+    /// Create a volume from a backup, in any cluster. Run the command again to resume after an interruption.
     Restore {
         /// A backup. Default: the volume's newest.
         #[arg(value_name = "VOLUME[@BACKUP]")]
@@ -83,10 +83,10 @@ pub(crate) enum BackupCommand {
         /// Leave out the filters that the volume had.
         #[arg(long)]
         no_filters: bool,
-        /// Leave out the labels that the volume had, and so the schedules that select by them.
+        /// Leave out the labels that the volume had, and so the schedules that select by those labels.
         #[arg(long)]
         no_labels: bool,
-        /// Restore the rest of a damaged backup. If any part becomes zeroes, it is listed and the exit code is 1.
+        /// Restore the rest of a damaged backup. Parts that become zeroes are listed, and then the exit code is 1.
         #[arg(long)]
         skip_damaged: bool,
         #[command(flatten)]
@@ -94,7 +94,7 @@ pub(crate) enum BackupCommand {
         #[command(flatten)]
         place: RepositoryArgs,
     },
-    /// Read backups and compare them with their checksums. Exits with 1 if any is damaged. It needs no cluster.
+    /// Read backups and compare them with their checksums. Exits with 1 if a backup is damaged, and with 3 if there is no backup. The command needs no cluster.
     Verify {
         /// Default: all backups.
         #[arg(value_name = "VOLUME[@BACKUP]")]
@@ -104,7 +104,7 @@ pub(crate) enum BackupCommand {
         #[command(flatten)]
         place: RepositoryArgs,
     },
-    /// Delete one backup or the older ones, and the data that no other backup needs. It needs no cluster.
+    /// Delete one backup or all older backups, and the data that no other backup needs. The command needs no cluster.
     Prune {
         /// One backup, or the volume that --keep applies to. Default: all volumes.
         #[arg(value_name = "VOLUME[@BACKUP]")]
@@ -296,9 +296,6 @@ impl Session {
         let results = place.backups()?.verify_chosen(choice, &Meter::default()).await?;
         self.output
             .one(&results, |results| results.iter().map(verdict).collect());
-        if results.is_empty() {
-            eprintln!("weft: warning: the repository has no complete backup, so nothing was verified");
-        }
         if results.iter().any(|found| found.damaged > 0) {
             self.output
                 .note(if results.iter().any(|found| found.is_unrecorded) {

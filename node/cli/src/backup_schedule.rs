@@ -21,7 +21,7 @@ pub(crate) struct RetentionArgs {
     /// Keep the backups that are at most so much older than the volume's newest, such as 14d.
     #[arg(long, value_name = "DURATION", value_parser = parse_age)]
     keep_within: Option<Duration>,
-    /// Keep the last backup of so many days (UTC) that have one.
+    /// Keep the last backup of so many days (UTC) that have a backup.
     #[arg(long, value_name = "COUNT")]
     keep_daily: Option<u32>,
     /// The same for weeks, which start on Monday.
@@ -111,7 +111,7 @@ pub(crate) enum BackupScheduleCommand {
         /// The interval at which all backups of each volume are read and verified. Default: 30d.
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         verify_every: Option<Duration>,
-        /// Never verify them.
+        /// Never verify the backups.
         #[arg(long, conflicts_with = "verify_every")]
         no_verify: bool,
         /// Accept that the location no longer has the earlier backups, as after its disk was replaced.
@@ -152,9 +152,14 @@ impl Session {
                     retention: retention.rules().unwrap_or_default(),
                     verify_every_seconds: if no_verify { 0 } else { verify_every },
                 };
-                client
-                    .set_backup_schedule(subject.required()?, &repository, schedule, new_repository)
-                    .await?
+                let subject = subject.required()?;
+                let schedules = client
+                    .set_backup_schedule(subject, &repository, schedule, new_repository)
+                    .await?;
+                if let BackupSubject::Volume(volume) = subject {
+                    self.warn_of_idle_schedule(volume).await?;
+                }
+                schedules
             }
             BackupScheduleCommand::Remove { subject, repository } => {
                 client

@@ -48,10 +48,10 @@ pub(crate) enum CredentialCommand {
         /// The file to create. The default is NAME.pem.
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
-        /// How long the credential stays valid if it is not used, from 3s to 3650d.
+        /// How long the credential stays valid without being used, from 3s to 3650d.
         #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = duration)]
         lifetime: Duration,
-        /// Let the credential expire after --lifetime even if it is used.
+        /// Let the credential expire after --lifetime even if the credential is used.
         #[arg(long)]
         no_renew: bool,
     },
@@ -198,8 +198,21 @@ impl Session {
                     .one(&revoked, |own| format!("credential {} revoked\n", own.name));
             }
             CredentialCommand::Renew => {
+                let known = self.client.identity().credentials();
                 let (path, renewed) = self.credentials.renew(&self.client).await?;
                 let expires_at = renewed.claims().expires_at;
+                if known.iter().any(|former| former.claims() == renewed.claims())
+                    && !self.client.renews(&renewed).await?
+                {
+                    return Err(Failure::Error(
+                        Exit::Refused,
+                        format!(
+                            "{} was created with --no-renew, and still expires {}; create a new credential",
+                            path.display(),
+                            expiry(Some(expires_at))
+                        ),
+                    ));
+                }
                 self.output
                     .one(&json!({ "file": path, "expires_at": expires_at }), |_| {
                         format!(

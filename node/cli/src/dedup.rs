@@ -6,14 +6,15 @@ use clap::Subcommand;
 use weft_client::{DedupEstimate, DedupState, DedupStatus, format_bytes, format_count};
 use weft_transfer::Observer as _;
 
+use super::exit::Exit;
 use super::output::{table, timestamp};
 use super::wait::{Progress, Wait, WaitArgs};
-use super::{Result, Session, meter};
+use super::{Failure, Result, Session, meter};
 
 /// `weft dedup …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum DedupCommand {
-    /// Read all data of a pool, and say what de-duplication would save. It changes nothing.
+    /// Read all data of a pool, and say what de-duplication would save. The command changes nothing.
     Estimate {
         /// Pool name.
         pool: String,
@@ -36,6 +37,7 @@ pub(crate) enum DedupCommand {
 
 impl Session {
     pub(super) async fn dedup(&self, command: DedupCommand) -> Result<()> {
+        let mut started = Vec::new();
         let (pool, wait) = match command {
             DedupCommand::Estimate { pool } => {
                 let estimate = meter::watch(async |meter| {
@@ -47,7 +49,7 @@ impl Session {
                 return Ok(());
             }
             DedupCommand::Start { pool, wait } => {
-                self.client.start_dedup(pool.as_deref()).await?;
+                started = self.client.start_dedup(pool.as_deref()).await?;
                 (pool, wait)
             }
             DedupCommand::Status { pool, wait } => (pool, wait),
@@ -57,6 +59,15 @@ impl Session {
         } else {
             self.client.dedup_status(pool.as_deref()).await?
         };
+        let is_on = |name: &&String| {
+            pools
+                .iter()
+                .any(|status| status.pool == **name && status.state != DedupState::Off)
+        };
+        if let Some(name) = started.iter().find(|name| !is_on(name)) {
+            let message = format!("de-duplication was turned off in pool {name} before the pass had ended");
+            return Err(Failure::Error(Exit::Refused, message));
+        }
         self.output.one(&pools, |pools| status_text(pools));
         Ok(())
     }

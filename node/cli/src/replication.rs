@@ -68,7 +68,7 @@ pub(crate) enum ReplicationCommand {
     Set {
         /// The name of the replication.
         name: String,
-        /// The name of the other site under [[peer]] in the agents' configuration. The first site needs it for a failback.
+        /// The name of the other site under [[peer]] in the agents' configuration. The first site needs a peer for a failback.
         #[arg(long, value_name = "NAME")]
         peer: Option<String>,
         /// The interval of the cycles, from 1m to 7d.
@@ -83,7 +83,7 @@ pub(crate) enum ReplicationCommand {
         /// The name of the replication.
         name: String,
     },
-    /// Continue a paused replication where it has stopped.
+    /// Continue a paused replication from its last progress.
     Resume {
         /// The name of the replication.
         name: String,
@@ -116,7 +116,7 @@ pub(crate) enum ReplicationCommand {
         /// The name of the replication.
         name: String,
         /// Go to the recovery point without asking the other site, whose later writes are missing here. Nothing stops that
-        /// site's hosts. The command names the point, and asks before it changes anything.
+        /// site's hosts. The command names the point, and asks before changing anything.
         #[arg(long)]
         force: bool,
         /// Do not ask.
@@ -156,7 +156,13 @@ impl Session {
                 change.peer = peer;
                 change.every = every;
                 change.max_bytes_per_second = max_bandwidth.map(|mib| mib << 20);
-                client.change_replication(&name, &change).await?
+                let info = client.change_replication(&name, &change).await?;
+                if max_bandwidth.is_some() && info.role == "primary" {
+                    eprintln!(
+                        "weft: warning: this limit applies only after a failover; set the present limit at the other site"
+                    );
+                }
+                info
             }
             ReplicationCommand::Pause { name } => {
                 change.paused = Some(true);
@@ -166,10 +172,7 @@ impl Session {
                 change.paused = Some(false);
                 client.change_replication(&name, &change).await?
             }
-            ReplicationCommand::Sync { name, full, wait } => {
-                let started = client.sync_replication(&name, full).await?;
-                self.wait_for_cycle(started, wait).await?
-            }
+            ReplicationCommand::Sync { name, full, wait } => self.run_cycle(&name, full, wait).await?,
             ReplicationCommand::Drill { name, suffix } => {
                 output.one(&client.drill_replication(&name, &suffix).await?, |drill| {
                     let volumes = drill.volumes.join(", ");
@@ -218,7 +221,9 @@ impl Session {
             .await
     }
 
-    async fn wait_for_cycle(&self, started: ReplicationInfo, wait: WaitArgs) -> Result<ReplicationInfo> {
+    async fn run_cycle(&self, name: &str, is_full: bool, wait: WaitArgs) -> Result<ReplicationInfo> {
+        let former_point = self.client.replication(name).await?.recovery_point;
+        let started = self.client.sync_replication(name, is_full).await?;
         if !wait.wait {
             return Ok(started);
         }
@@ -234,6 +239,13 @@ impl Session {
             }
             (None, ReplicationState::Demoted) => {
                 "there is nothing to copy until the other site is promoted".to_owned()
+            }
+            (None, ReplicationState::Promotable) if !is_full => return Ok(info),
+            (None, ReplicationState::Promotable) if info.recovery_point == former_point => {
+                "nothing was copied, because the other site is demoted; promote that site again to get a full copy".to_owned()
+            }
+            (None, _) if info.recovery_point == former_point => {
+                "no new recovery point has arrived; see `weft replication status` at the other site".to_owned()
             }
             (None, _) => return Ok(info),
         };

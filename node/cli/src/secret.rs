@@ -27,14 +27,14 @@ const HASHES: [(&str, Hash); 3] = [
 pub(crate) enum HostSecretCommand {
     /// List the hosts that have secrets, and which kinds.
     List,
-    /// Generate the secrets that a host lacks, and print them all; by default a DH-HMAC-CHAP host secret. The host needs
-    /// them from its next connect on.
+    /// Generate the secrets that a host lacks, and print all its secrets; by default a DH-HMAC-CHAP host secret. The host needs
+    /// the secrets from its next connect on.
     Generate {
         #[command(flatten)]
         host: HostArg,
         #[command(flatten)]
         kinds: KindArgs,
-        /// Hash function of new DH-HMAC-CHAP secrets and of the exchanges with them.
+        /// Hash function of new DH-HMAC-CHAP secrets and of the exchanges that use the secrets.
         #[arg(long, default_value = "sha256", value_parser = one_of(HASHES))]
         hash: Hash,
         #[command(flatten)]
@@ -58,13 +58,13 @@ pub(crate) enum HostSecretCommand {
     },
     /// Print a host's secrets.
     Show(HostArg),
-    /// Generate new secrets for a host, and print them. The former ones stay valid until `finish`.
+    /// Generate new secrets for a host, and print them. The former secrets stay valid until `finish`.
     Rotate(HostArg),
     /// Finish a rotation: the former secrets become invalid.
     Finish(HostArg),
     /// Cancel a rotation: the new secrets become invalid.
     Cancel(HostArg),
-    /// Remove a host's secrets, by default all of them. It can then connect without them.
+    /// Remove a host's secrets, by default all secrets. The host can then connect without those secrets.
     Remove {
         #[command(flatten)]
         host: HostArg,
@@ -80,7 +80,7 @@ pub(crate) enum DriveSecretCommand {
     List,
     /// List the host NQNs of the agents. An external target has to allow each, with the same secrets.
     Hosts,
-    /// Store the secrets of a drive's target. They apply to all drives of its subsystem.
+    /// Store the secrets of a drive's target. The secrets apply to all drives of the target's subsystem.
     #[command(group(clap::ArgGroup::new("files").required(true).multiple(true)
         .args(["dhchap_secret_file", "dhchap_ctrl_secret_file"])))]
     Import {
@@ -147,7 +147,7 @@ pub(crate) struct ChapFiles {
 
 #[derive(Debug, Args)]
 pub(crate) struct ImportMode {
-    /// Replace existing secrets, and keep them valid until `finish`.
+    /// Replace existing secrets, and keep the former secrets valid until `finish`.
     #[arg(long)]
     pub(crate) rotate: bool,
     /// Replace existing secrets, which become invalid at once.
@@ -257,7 +257,19 @@ impl Session {
     }
 
     async fn change_secrets(&self, holder: &Holder, change: SecretChange) -> Result<()> {
+        let ends_rotation = matches!(
+            change,
+            SecretChange::FinishRotation | SecretChange::CancelRotation
+        );
+        let map = self.client.map().await?;
+        let is_idle = map
+            .secrets
+            .get(holder)
+            .is_some_and(|status| status.rotating.is_empty());
         let summary = self.client.change_secrets(holder, change).await?;
+        if ends_rotation && is_idle {
+            eprintln!("weft: warning: {holder} was in no rotation, so its secrets are unchanged");
+        }
         self.output
             .one(&summary, |summary| match summary.kinds.is_empty() {
                 true => format!("{holder} has no secrets\n"),

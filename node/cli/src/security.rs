@@ -17,27 +17,27 @@ use super::{Failure, Result, Session};
 /// `weft security …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum SecurityCommand {
-    /// Show whether certificates are required, and those of the nodes.
+    /// Show whether certificates are required, and show the nodes' certificates.
     Status,
-    /// Make an open cluster secure while it serves, and store its first administrator's credential. Commands without a
+    /// Make an open cluster secure without an interruption, and store its first administrator's credential. Commands without a
     /// credential are refused afterwards. There is no way back.
     Enable {
         /// The name of that credential.
         #[arg(long, value_name = "NAME", default_value = FIRST_ADMINISTRATOR)]
         administrator: String,
-        /// How long to wait for the nodes. They go on without this command.
+        /// How long to wait for the nodes. The nodes go on without this command.
         #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration)]
         timeout: Duration,
     },
-    /// Replace the certificate authority. Nodes get new certificates at once, and credentials when they are next used.
+    /// Replace the certificate authority. Nodes get new certificates at once, and credentials at their next use.
     Rotate,
     /// Change how long certificates last, and whether hosts need a secret.
     #[command(group(clap::ArgGroup::new("setting").required(true).multiple(true)))]
     Set {
-        /// The lifetime of nodes' certificates, from 3s to 3650d. They are renewed after a third of it.
+        /// The lifetime of nodes' certificates, from 3s to 3650d. A certificate is renewed after a third of its lifetime.
         #[arg(long, value_name = "DURATION", value_parser = duration, group = "setting")]
         node_lifetime: Option<Duration>,
-        /// Refuse hosts that have no secret. All attached hosts must have one already.
+        /// Refuse hosts that have no secret. All attached hosts must have a secret already.
         #[arg(long, value_name = "SWITCH", value_parser = one_of([("on", true), ("off", false)]), group = "setting")]
         require_host_secrets: Option<bool>,
         /// Confirm that all programs have the present output of `weft security authority`, so that rotations may drop
@@ -93,6 +93,10 @@ impl Session {
             path = Some(store(&directory, &credential)?);
             self.output.note(&stored_text(path.as_deref()));
             client = client.with_identity(self.client.identity().with_credential(credential));
+        } else {
+            eprintln!(
+                "weft: warning: security was enabled before, so no credential is created; see `weft credential create`"
+            );
         }
         while client.map().await?.security.phase < Phase::Required && started.elapsed() < timeout {
             tokio::time::sleep(POLL_INTERVAL).await;

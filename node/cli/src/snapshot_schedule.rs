@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use weft_client::{ScheduleInfo, SelectorScheduleInfo};
 use weft_state::labels::Selector;
+use weft_state::model::Operation;
 use weft_state::services::{Schedule, format_interval};
 
 use super::output::{or_dash, timestamp};
@@ -28,7 +29,7 @@ pub(crate) struct ScheduleName {
 /// `weft snapshot schedule …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum ScheduleCommand {
-    /// Add a schedule, or change how many snapshots the one with this interval keeps.
+    /// Add a schedule, or change how many snapshots the schedule with this interval keeps.
     Set {
         #[command(flatten)]
         schedule: ScheduleName,
@@ -42,7 +43,7 @@ pub(crate) enum ScheduleCommand {
     List {
         /// Volume name.
         volume: Option<String>,
-        /// List those of selectors instead, with the number of their volumes.
+        /// List the schedules of selectors instead, with the number of their volumes.
         #[arg(long, conflicts_with = "volume")]
         selectors: bool,
     },
@@ -69,6 +70,21 @@ impl Session {
             self.print_selector_schedules(&client.set_selector_schedule(selector, name.every, keep).await?);
         } else if let Some(volume) = &name.volume {
             self.print_schedules(&client.set_schedule(volume, name.every, keep).await?);
+            if keep > 0 {
+                self.warn_of_idle_schedule(volume).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Warns if `volume` has got a schedule that does not run yet.
+    pub(super) async fn warn_of_idle_schedule(&self, volume: &str) -> Result<()> {
+        let map = self.client.map().await?;
+        let checked = map
+            .volume_named(volume)
+            .map(|volume| volume.check_allows(Operation::Schedule));
+        if let Some(Err(reason)) = checked {
+            eprintln!("weft: warning: the schedule does not run yet, because {reason}");
         }
         Ok(())
     }

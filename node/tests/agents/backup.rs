@@ -54,6 +54,16 @@ fn round_trip(place: &str, environment: &[(&str, &str)]) {
     let new = attach(&other, "new");
     expect(&other, &new, 9..10, 2);
     expect(&other, &new, 10..64, 1);
+
+    weft(&other, &format!("prune v@{}", second["name"].as_str().unwrap()));
+    let verify = format!("backup verify {place}");
+    let mut verify = other.command(&verify.split(' ').collect::<Vec<_>>());
+    let output = verify.envs(environment.iter().copied()).output().unwrap();
+    assert_eq!(
+        output.status.code(),
+        Some(3),
+        "an empty repository verifies nothing: {output:?}"
+    );
 }
 
 #[test]

@@ -110,6 +110,11 @@ impl Client {
         };
         self.wait_for_members(&format!("the demotion of {name}"), &members, is_demoted)
             .await?;
+        if group_named(&self.map().await?, name)?.is_primary() {
+            return Err(Error::refused(format!(
+                "{name} was promoted again before its demotion had ended"
+            )));
+        }
         self.replication(name).await
     }
 

@@ -102,12 +102,17 @@ async fn newest(repository: &Repository, choice: Choice<'_>) -> Result<Manifest>
     let source = choice
         .source
         .ok_or_else(|| Error::invalid("name the volume or the backup to restore"))?;
-    let entries = repository
-        .list(Some(source.volume))
+    let (entries, missing) = repository
+        .list_with_missing(Some(source.volume))
         .await
         .map_err(of_repository)?;
+    if let Some(missing) = missing.first().filter(|_| source.snapshot.is_none()) {
+        return Err(Error::refused(format!(
+            "backup {missing} is missing from the repository, and may be the newest; name a backup from `weft backup list`"
+        )));
+    }
     let complete = entries.iter().filter(|entry| entry.is_complete);
-    // It could be the newest, of any origin.
+    // A damaged backup could be the newest, of any origin.
     let mut unreadable = complete.clone().filter(|entry| entry.manifest.is_none());
     if let Some(damaged) = unreadable.find(|entry| source.snapshot.is_none_or(|name| entry.name.name == name))
     {

@@ -48,10 +48,22 @@ impl ControlPlane {
         request: EraseDriveRequest,
     ) -> anyhow::Result<EraseDriveReply> {
         let drive = DriveId(request.drive_id);
+        let requested_path = request.path.clone();
         let mut progress = match self.erasures.0.get(&drive) {
             Some(progress) => progress.clone(),
             None => self.start_erasure(drive, request.path).await?,
         };
+        let known_path = progress
+            .borrow()
+            .as_ref()
+            .map(|reply| reply.path.clone())
+            .unwrap_or_default();
+        let is_same =
+            |path: &str| std::fs::canonicalize(path).ok() == std::fs::canonicalize(&known_path).ok();
+        anyhow::ensure!(
+            known_path.is_empty() || requested_path.is_empty() || is_same(&requested_path),
+            "the drive was erased at {known_path}, so {requested_path} is another device, and was left alone"
+        );
         self.erasures.0.insert(drive, progress.clone());
         // The channel closes when the task has ended.
         let ended = async { while progress.changed().await.is_ok() {} };
