@@ -245,8 +245,9 @@ impl VolumeOptions {
         if has_no_parity && !self.no_redundancy {
             return Err(InvalidSetting {
                 message: format!(
-                    "erasure code {geometry} has no parity, so the loss of any one of its drives destroys the volume, and \
-                     every restart of a server interrupts it"
+                    "erasure code {geometry} has no parity, so the loss of any one of its drives destroys the volume, \
+                     every restart of a server interrupts it, and damage to the last writes before a crash can return older \
+                     data without an error"
                 ),
                 hint: Some("add --no-redundancy if that is acceptable"),
             });

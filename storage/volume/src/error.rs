@@ -38,6 +38,16 @@ pub enum VolumeError {
         /// Shards needed to decode it: w.
         needed: u8,
     },
+    /// A stripe that may hold acknowledged writes has no readable header, so nothing tells which blocks are outdated.
+    #[doc(hidden)]
+    #[error(
+        "recent writes of epoch {epoch} cannot be found on the drives, so blocks could read as older data; bring back \
+         any missing drives, or accept the loss with `weft volume salvage`"
+    )]
+    StripeLost {
+        /// The epoch that is being recovered.
+        epoch: Epoch,
+    },
     /// The root that the directory names cannot be read from any w of its columns.
     #[error("the volume's root in band {band} cannot be read from any column; check the band's drives")]
     RootUnreadable {
@@ -180,6 +190,7 @@ impl VolumeError {
             | Self::Closed
             | Self::Directory(_) => BlockError::NotReady,
             Self::Undecodable { .. }
+            | Self::StripeLost { .. }
             | Self::RootUnreadable { .. }
             | Self::UnknownBand { .. }
             | Self::BlockLost { .. } => BlockError::Unrecovered { start: lba },

@@ -15,6 +15,10 @@ pub(crate) struct StripeNumbers {
     open: BTreeSet<u64>,
     /// The highest number assigned to a stripe that re-appends an abandoned one.
     reappended: u64,
+    /// The highest number of an abandoned stripe.
+    abandoned: u64,
+    /// The epoch's final root has been captured. That root lists bands as sealed that still take stripes.
+    is_final: bool,
 }
 
 impl StripeNumbers {
@@ -40,6 +44,21 @@ impl StripeNumbers {
             return self.last();
         }
         StripeNumber(self.open.first().map_or(self.last, |lowest| lowest - 1))
+    }
+
+    /// Records that a stripe may be missing from the drives. The stripe stays open until [`Self::close`].
+    pub(crate) fn abandon(&mut self, number: StripeNumber) {
+        self.abandoned = self.abandoned.max(number.0);
+    }
+
+    /// Records that a recovery may not scan the stripes that follow.
+    pub(crate) fn set_final(&mut self) {
+        self.is_final = true;
+    }
+
+    /// Returns the number from which a recovery must find every closed stripe.
+    pub(crate) fn complete_from(&self) -> Option<StripeNumber> {
+        (!self.is_final).then_some(StripeNumber(self.abandoned + 1))
     }
 
     /// Returns the last number assigned.

@@ -175,6 +175,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         band: BandId(11),
         stripe: StripeNumber(17),
         closed_through: StripeNumber(16),
+        complete_from: Some(StripeNumber(9)),
         row: ROW,
         d,
         geometry: Geometry { k: 4, m: 2 },

@@ -213,6 +213,7 @@ impl Ownership {
                 // next one that is given the volume, would interrupt all their other volumes.
                 Err(
                     error @ (VolumeError::Undecodable { .. }
+                    | VolumeError::StripeLost { .. }
                     | VolumeError::RootUnreadable { .. }
                     | VolumeError::UnknownBand { .. }
                     | VolumeError::BlockLost { .. }

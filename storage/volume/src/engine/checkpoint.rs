@@ -327,7 +327,7 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
     extensions.extend(map.layer_section().map(|section| (LAYERS_TAG, section)));
     extensions.extend(map.savings_section().map(|section| (SAVINGS_TAG, section)));
     extensions.extend(core.encryption.is_on.get().then(|| (Root::ENCRYPTED, Vec::new())));
-    extensions.extend(accounting::root_section(core));
+    extensions.extend(accounting::root_sections(core));
     extensions.extend(store);
     let has_large_chunks = capture
         .bands
@@ -442,6 +442,9 @@ fn capture_state(core: &Core, purpose: Purpose) -> Capture {
         .set(matches!(purpose, Purpose::Takeover { .. }) && has_zones());
     core.checkpoint.zeroed.set(0);
     core.checkpoint.hides_garbage.set(false);
+    if purpose == Purpose::Final {
+        core.write.set_final();
+    }
     let closed_through = core.write.closed_through();
     let visible_below = core
         .checkpoint

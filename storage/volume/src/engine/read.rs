@@ -34,14 +34,14 @@ use crate::error::VolumeError;
 use crate::seams::Timestamp;
 
 pub(super) use background::{Defect, read_in_background};
-pub(super) use column::read_rows;
+pub(super) use column::{read_rows, read_rows_patiently};
 pub(super) use coverage::Coverage;
 pub(super) use headers::{Headers, read_headers};
 pub(super) use range::{
     lookup_view, read_entry, read_mapped, read_range, read_segments, read_unmapped, read_view,
 };
 pub(super) use references::{read_references, read_store};
-pub(super) use scan::{ScanOptions, ScannedStripe, entry_of, parse_header, scan_band};
+pub(super) use scan::{ScanOptions, ScannedBand, ScannedStripe, entry_of, parse_header, scan_band};
 pub(super) use scattered::read_scattered;
 pub(super) use single_block::BlockRead;
 

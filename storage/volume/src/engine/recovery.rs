@@ -5,14 +5,17 @@
 //! 2. Every band of E that the root does not list as sealed is scanned from its recorded append row. At most m
 //!    columns of each may be missing.
 //! 3. `closed_through` is the highest value that any header or the root claims. Stripes up to it are applied in
-//!    place. If two hold the same sequence, the later stripe is the complete one.
+//!    place. If two hold the same sequence, the later stripe is the complete one. A stripe that has left no header
+//!    stops the recovery ([`lost_stripes`]).
 //! 4. Later stripes with w valid shards are re-appended in order, under their original sequences. The others were
 //!    never acknowledged and are dropped, unless offline drives could complete them: recovery waits for those.
+//!    Without parity, a stripe that lacks only shards with medium errors is applied in place.
 //! 5. One command ends E at `closed_through` and commits the new root.
 //!
 //! Nothing of the new epoch counts before that command is committed, so after a crash in here E is recovered again.
 
 mod first_band;
+mod lost_stripes;
 mod opening;
 mod root_reader;
 
@@ -31,6 +34,7 @@ use crate::band::{BandState, Phase, ZoneState};
 use crate::engine::checkpoint::Purpose;
 use crate::engine::read::{ScanOptions, ScannedStripe};
 use crate::engine::shared::Core;
+use crate::engine::space::accounting;
 use crate::engine::write::{BlockWork, Op, Target, Work, ZeroWork};
 use crate::engine::{checkpoint, page_store, read, salvage, snapshots, write};
 use crate::entry::ColumnSet;
@@ -102,7 +106,7 @@ async fn open(core: &Rc<Core>, grant: EpochGrant) -> Result<(), VolumeError> {
     core.set_map(map);
     if let Some(root) = &root {
         restore_band_order(core, root);
-        crate::engine::space::accounting::read_root(core, root);
+        accounting::read_root(core, root);
         super::sharing::read_root(core, root)?;
         salvage::read_root(core, root, grant.recover)?;
     }
@@ -177,6 +181,7 @@ async fn read_root_head(core: &Rc<Core>, pointer: RootPointer) -> Result<RootHea
         header: Rc::new(header),
         valid: ColumnSet::NONE,
         needs_drives: false,
+        is_unreadable: false,
     };
     let mut payload = Vec::new();
     for (index, record) in found.header.blocks.iter().enumerate() {
@@ -233,6 +238,10 @@ async fn recover(
         .filter(|root| root.epoch == epoch)
         .map_or(StripeNumber(0), |root| root.complete);
     let mut stripes = scan_epoch(core, epoch, root).await?;
+    // A root from the drives may not be the last one, and later roots may have freed bands.
+    if let Some(root) = root.filter(|root| root.epoch == epoch && pointer.is_some()) {
+        lost_stripes::check_numbers(core, root, &stripes)?;
+    }
     let unwritten = first_band::unwritten(core, epoch, root, &stripes);
     // Stripes that the root covers are already in the map, and may have been trimmed since.
     stripes.retain(|number, _| *number > replayed);
@@ -245,6 +254,8 @@ async fn recover(
     if planted(Bug::DropLastStripe) {
         above.pop_last();
     }
+    // Without parity, one bad sector makes an acknowledged stripe look incomplete. Its blocks must not read as older data.
+    stripes.extend(above.extract_if(.., |_, found| found.is_unreadable && found.header.geometry.m == 0));
     tracing::info!(volume = %core.volume, %epoch, %ended_at, replayed = stripes.len(), above = above.len(), "recovery scan finished; replaying the log");
     core.counters.applied.add(stripes.len() as u64);
     let damaged = salvage::take_damaged(core, &mut stripes, &mut above);
@@ -285,14 +296,15 @@ async fn scan_epoch(
             verify: true,
             damaged_is_lost: false,
         };
-        Some(read::scan_band(core, band, options))
+        Some(async move { (band, read::scan_band(core, band, options).await) })
     });
     let mut scans = futures_util::stream::iter(scans).buffered(CONCURRENT_SCANS);
     let (mut stripes, mut unread) = (BTreeMap::new(), Vec::new());
-    while let Some(scan) = scans.next().await {
-        let (found, missing) = scan?;
-        stripes.extend(found);
-        unread.extend(missing);
+    while let Some((band, scanned)) = scans.next().await {
+        let scanned = scanned?;
+        lost_stripes::check_band(core, band, &scanned)?;
+        stripes.extend(scanned.stripes);
+        unread.extend(scanned.unread);
     }
     if !unread.is_empty()
         && let Some(awaited) = core.deps.directory.awaited_band(core.volume, unread).await
@@ -313,6 +325,7 @@ async fn replay(
     let map = core.map();
     for found in stripes.values() {
         for record in &found.header.zeroes {
+            accounting::note_zeroed(core, record.range.count);
             map.zero_range(record.range, record.sequence);
         }
         if !found.is_decodable() {

@@ -22,7 +22,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use weft_proto::band::Geometry;
-use weft_proto::id::{BandId, DriveId, Epoch};
+use weft_proto::id::{BandId, DriveId, Epoch, SnapshotId};
 
 use crate::band::BandState;
 use crate::engine::Engine;
@@ -88,6 +88,11 @@ impl SalvageState {
 
     pub(crate) fn is_ordered(&self) -> bool {
         self.order.borrow().is_some()
+    }
+
+    /// Records that the recovered epoch may have had a stripe that the scan has not found.
+    pub(crate) fn note_vanished_writes(&self) {
+        self.writes_vanished.set(true);
     }
 }
 
@@ -262,6 +267,27 @@ impl Engine {
     /// As [`Self::preview_salvage`].
     pub fn loss(&self) -> LocalBoxFuture<'_, Result<Loss, VolumeError>> {
         current_loss(&self.0).boxed_local()
+    }
+
+    /// Whether `snapshot` has blocks that a salvage has given up. It reads the snapshot's page map up to the first such block.
+    ///
+    /// # Errors
+    /// As [`Self::preview_salvage`].
+    #[doc(hidden)]
+    pub fn has_lost_blocks_in(&self, snapshot: SnapshotId) -> LocalBoxFuture<'_, Result<bool, VolumeError>> {
+        let core = &self.0;
+        async move {
+            let dead = DeadBands::of(core);
+            let options = SweepOptions {
+                blocks: core.size_blocks(),
+                is_lost: &|entry| dead.is_lost(entry),
+                predecessor: None,
+            };
+            let has_lost = core.map().has_lost_in(snapshot, options).await?;
+            core.check_running()?;
+            Ok(has_lost)
+        }
+        .boxed_local()
     }
 
     /// Returns the request of the [`SalvageOrder`] under which this engine was opened, if there was one.

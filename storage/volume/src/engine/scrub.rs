@@ -44,6 +44,9 @@ pub struct Scrubbed {
     pub repaired: u64,
     /// Damaged shards of stripes with a live block that cannot be reconstructed.
     pub unrepaired: u64,
+    /// Drive space of the columns that were unreachable.
+    #[doc(hidden)]
+    pub unreachable_bytes: u64,
 }
 
 /// The damage that is left after a repair.
@@ -78,6 +81,7 @@ pub(crate) async fn scrub_band(
         is_complete: findings.is_complete,
         verified_bytes: findings.valid_bytes,
         read_bytes: findings.read_bytes,
+        unreachable_bytes: findings.band.chunk_size.bytes() * u64::from(findings.unreachable.count()),
         damaged: record_damage(core, &findings),
         ..Scrubbed::default()
     };

@@ -8,6 +8,7 @@ mod gather;
 mod group_commit;
 mod lifecycle;
 mod lookahead;
+mod lost_stripes;
 mod pacing;
 mod read_cache;
 mod rebuild;
@@ -17,6 +18,7 @@ mod slow;
 mod space;
 mod space_search;
 mod tiers;
+mod trims;
 mod versions;
 
 use std::collections::BTreeMap;

@@ -222,6 +222,11 @@ impl WriteState {
         self.numbers.borrow().closed_through()
     }
 
+    /// Records that the epoch's final root has been captured.
+    pub(crate) fn set_final(&self) {
+        self.numbers.borrow_mut().set_final();
+    }
+
     /// Returns the last stripe that re-appended parts of an abandoned one.
     pub(crate) fn last_reappending_stripe(&self) -> StripeNumber {
         self.numbers.borrow().reappended()

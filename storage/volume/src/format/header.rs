@@ -84,7 +84,9 @@ struct RawHeader {
     length: U32,
     /// CRC-64/NVME of the used part of the table.
     table_crc: U64,
-    rsvd104: [u8; 24],
+    /// 0 stands for `None`.
+    complete_from: U64,
+    rsvd112: [u8; 16],
     common_tag: [u8; 16],
     index: u8,
     column: u8,
@@ -169,6 +171,9 @@ pub struct StripeHeader {
     /// H, the closed-stripe watermark: when this stripe was written, every stripe of the epoch up to this number was
     /// complete, or all its blocks had been appended again.
     pub closed_through: StripeNumber,
+    /// No stripe from this number up to `closed_through` was abandoned, so a recovery must find all of these stripes.
+    #[doc(hidden)]
+    pub complete_from: Option<StripeNumber>,
     /// Row of the header blocks.
     pub row: u32,
     /// Payload blocks per shard; 0 for a stripe of zero records only.
@@ -316,7 +321,8 @@ impl StripeHeader {
             zeroes_count: (self.zeroes.len() as u16).into(),
             length: (length as u32).into(),
             table_crc: 0.into(),
-            rsvd104: [0; 24],
+            complete_from: self.complete_from.map_or(0, |first| first.0).into(),
+            rsvd112: [0; 16],
             common_tag: [0; 16],
             index: 0,
             column: 0,
@@ -435,6 +441,7 @@ impl StripeHeader {
             band: band.id,
             stripe: StripeNumber(raw.stripe.get()),
             closed_through: StripeNumber(raw.closed_through.get()),
+            complete_from: Some(StripeNumber(raw.complete_from.get())).filter(|first| first.0 > 0),
             row,
             d: raw.d.get(),
             geometry: band.geometry,

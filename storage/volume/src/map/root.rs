@@ -83,6 +83,8 @@ impl Root {
     pub const ENCRYPTED: u16 = 21;
     /// The tag of an empty section which says that some bands have chunks of 1 GiB.
     pub const LARGE_CHUNKS: u16 = 25;
+    /// The tag of an empty section: large TRIMs have made the garbage estimates unreliable, so a merge of the map is due.
+    pub(crate) const TRIMMED: u16 = 26;
     /// The tag of a section which says that the map may have [references](super::Reference), and names their snapshot.
     pub const STORE: u16 = 27;
 

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use weft_proto::id::Epoch;
+use weft_proto::id::{Epoch, SnapshotId};
 
 use super::address::PageId;
 use super::checkpoint::Unfinished;
@@ -259,6 +259,32 @@ impl PageMap {
             }
             if self.layers.borrow().prunings == prunings {
                 return Ok(lost.finish());
+            }
+        }
+    }
+
+    /// Whether `snapshot` has a lost block. A snapshot that is cut but not complete counts; an unknown snapshot has none.
+    ///
+    /// # Errors
+    /// As [`Self::find_lost`].
+    pub(crate) async fn has_lost_in(
+        &self,
+        snapshot: SnapshotId,
+        options: SweepOptions<'_>,
+    ) -> Result<bool, MapError> {
+        loop {
+            let prunings = self.prunings();
+            let Some(layer) = self.layers.borrow().tree.find(snapshot) else {
+                return Ok(false);
+            };
+            let chain = self.layers.borrow().chain_of(layer);
+            let mut sweep = Sweep::new(self, chain, options, 0);
+            let mut has_lost = false;
+            while !has_lost && let Some(extent) = sweep.next().await? {
+                has_lost = extent.cell.is_none();
+            }
+            if self.prunings() == prunings {
+                return Ok(has_lost);
             }
         }
     }

@@ -13,6 +13,7 @@
 //! Blocks are 4096 bytes. The write of one block is atomic, as NVMe's AWUPF of 0 promises, unless [`DriveSpec::tear_bytes`]
 //! is 512.
 
+mod damage;
 mod fencing;
 mod handle;
 mod medium;
@@ -118,6 +119,8 @@ struct State {
     slowness: u64,
     /// A further factor for the latencies of writes.
     write_slowness: u32,
+    /// The further time that a read takes to report a medium error.
+    error_latency: Duration,
     /// The writes that are due before the first time land at the second time instead.
     postponed: (Timestamp, Timestamp),
     postponed_writes: u64,
@@ -197,6 +200,7 @@ impl SimDrive {
                 cut: BTreeSet::new(),
                 slowness: 1,
                 write_slowness: 1,
+                error_latency: Duration::ZERO,
                 postponed: (Timestamp(0), Timestamp(0)),
                 postponed_writes: 0,
                 bytes_written: 0,
@@ -350,34 +354,6 @@ impl SimDrive {
         self.state.borrow_mut().write_slowness = factor.max(1);
     }
 
-    /// Flips one bit of `block` on the medium.
-    pub fn flip_bit(&self, block: u64, bit: usize) {
-        self.state.borrow_mut().medium.flip_bit(block, bit);
-    }
-
-    /// Loses `count` blocks: they read as zeroes, as after a misplaced deallocate.
-    pub fn lose(&self, start: u64, count: u64) {
-        self.state.borrow_mut().medium.lose(start, count);
-    }
-
-    /// Takes an image of the drive's contents, including its cache.
-    #[must_use]
-    pub fn image(&self) -> Image {
-        let mut medium = self.state.borrow().medium.clone();
-        medium.flush_before(u64::MAX);
-        Image(medium)
-    }
-
-    /// Resets the drive's contents to `image`.
-    pub fn restore(&self, image: &Image) {
-        self.state.borrow_mut().medium = image.0.clone();
-    }
-
-    /// Makes reads of `block` fail until the block is written.
-    pub fn set_read_error(&self, block: u64) {
-        self.state.borrow_mut().medium.read_errors.insert(block);
-    }
-
     /// Whether any byte of `block` was ever written and not lost.
     #[must_use]
     pub fn holds(&self, block: u64) -> bool {
@@ -499,6 +475,9 @@ impl SimDrive {
             let mut latency = self.latency(&mut state, &kind);
             if matches!(kind, Kind::Write { .. }) {
                 latency *= state.write_slowness;
+            }
+            if matches!(kind, Kind::Read(range) if state.medium.has_read_error(range)) {
+                latency += state.error_latency;
             }
             let refusal = if state.health == Health::Dead {
                 Some(BlockError::Gone)

@@ -507,3 +507,31 @@ fn the_roots_section_has_the_documented_bytes() {
     assert_eq!(SalvageRecord::parse(&[&bytes[..], &[0]].concat()), None);
     assert_eq!(SalvageRecord::parse(&[2, 0, 0, 0, 0, 0, 0, 0]), None);
 }
+
+#[test]
+fn only_a_snapshot_from_before_the_lost_blocks_were_rewritten_has_lost_blocks() {
+    let salvaged = |seed| {
+        let mut scene = Scene::after_losses(seed);
+        scene.crash_owner();
+        scene.preview().filter(|loss| loss.lost.blocks > 0)?;
+        scene.salvage(None);
+        Some(scene)
+    };
+    let mut scene = (100..132).step_by(4).find_map(salvaged).unwrap();
+    let snapshots = [1, 2].map(weft_proto::id::SnapshotId);
+    for snapshot in snapshots {
+        let engine = scene.engine.clone();
+        engine.cut_snapshot(snapshot).unwrap();
+        scene
+            .run(async move { engine.complete_snapshot(snapshot).await })
+            .unwrap();
+        for start in (0..BLOCKS).step_by(64) {
+            scene.write(start, 64);
+        }
+    }
+    let has_lost = snapshots.map(|snapshot| {
+        let engine = scene.engine.clone();
+        scene.run(async move { engine.has_lost_blocks_in(snapshot).await })
+    });
+    assert_eq!(has_lost, [Ok(true), Ok(false)]);
+}

@@ -1,6 +1,7 @@
 //! Reads rows of one column of a band from its drive, with a timeout and without verifying them.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use weft_block::{BlockError, Device, Io};
 use weft_buffer::{Bytes, BytesMut};
@@ -15,6 +16,10 @@ use crate::sync::with_stall_timeout;
 
 /// One read in this many is timed, to find slow drives. A prime, so that it does not fall in step with the columns.
 const READS_PER_SAMPLE: u64 = 7;
+
+/// The timeout of a read that has to tell a bad sector from a stalled drive. A drive retries a bad sector for seconds
+/// before it reports the error. This is the usual I/O timeout of a Linux host.
+const PATIENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The result of reading one column.
 pub(super) enum Column {
@@ -63,12 +68,44 @@ pub(super) async fn read_stored(
 }
 
 /// Reads rows of one column. Returns `None` if the drive is out of service or times out.
-pub(crate) async fn read_rows(
+pub(crate) fn read_rows(
     core: &Rc<Core>,
     band: &Rc<BandState>,
     column: u8,
     row: u32,
     count: u32,
+) -> impl Future<Output = Option<Result<Bytes, BlockError>>> {
+    read_rows_within(core, band, column, row, count, read_limit(core, band))
+}
+
+/// Returns the timeout of a read from `band`. Without parity, no other drive could serve the read sooner.
+pub(super) fn read_limit(core: &Core, band: &BandState) -> Duration {
+    let limit = health::stall_limit(core.settings.read_stall, band.has_hdd.get());
+    if band.geometry.m == 0 {
+        limit.max(PATIENT_TIMEOUT)
+    } else {
+        limit
+    }
+}
+
+/// Does [`read_rows`], and waits for as long as a drive may take to report a medium error.
+pub(crate) fn read_rows_patiently(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+    column: u8,
+    row: u32,
+    count: u32,
+) -> impl Future<Output = Option<Result<Bytes, BlockError>>> {
+    read_rows_within(core, band, column, row, count, PATIENT_TIMEOUT)
+}
+
+async fn read_rows_within(
+    core: &Rc<Core>,
+    band: &Rc<BandState>,
+    column: u8,
+    row: u32,
+    count: u32,
+    limit: Duration,
 ) -> Option<Result<Bytes, BlockError>> {
     let chunk = band.chunk(column)?;
     if band.given_up.get().contains(column) {
@@ -81,7 +118,14 @@ pub(crate) async fn read_rows(
     if count > rows_max {
         let mut bytes = BytesMut::with_capacity(count as usize * BLOCK_BYTES);
         for first in (0..count).step_by(rows_max as usize) {
-            let part = read_rows(core, band, column, row + first, rows_max.min(count - first));
+            let part = read_rows_within(
+                core,
+                band,
+                column,
+                row + first,
+                rows_max.min(count - first),
+                limit,
+            );
             match Box::pin(part).await? {
                 Ok(part) => bytes.extend_from_slice(&part),
                 Err(error) => return Some(Err(error)),
@@ -89,7 +133,7 @@ pub(crate) async fn read_rows(
         }
         return Some(Ok(bytes.freeze()));
     }
-    match timed_read(core, chunk.drive, band.has_hdd.get(), || device.read(range)).await {
+    match timed_read(core, chunk.drive, limit, || device.read(range)).await {
         Some(Ok(bytes)) if bytes.len() == count as usize * BLOCK_BYTES => Some(Ok(bytes)),
         Some(Ok(_)) | None => None,
         Some(Err(error)) => {
@@ -110,13 +154,12 @@ pub(crate) async fn read_rows(
 pub(super) async fn timed_read<T>(
     core: &Rc<Core>,
     drive: DriveId,
-    is_hdd: bool,
+    limit: Duration,
     start: impl FnOnce() -> Io<T>,
 ) -> Option<Result<T, BlockError>> {
     core.counters.drive_reads.add(1);
     let is_sampled = core.counters.drive_reads.get().is_multiple_of(READS_PER_SAMPLE);
     let started = is_sampled.then(|| core.deps.env.recent());
-    let limit = health::stall_limit(core.settings.read_stall, is_hdd);
     let completion = with_stall_timeout(&*core.deps.env, limit, start()).await;
     match (&completion, started) {
         (Some(Ok(_)), Some(started)) => health::sample_read(core, drive, started, core.deps.env.recent()),

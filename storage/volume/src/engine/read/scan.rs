@@ -31,6 +31,8 @@ pub(crate) struct ScannedStripe {
     pub(crate) valid: ColumnSet,
     /// The stripe cannot be decoded now, but may be complete and decodable once offline drives return.
     pub(crate) needs_drives: bool,
+    /// The stripe cannot be decoded, and every shard that is not valid has a medium error.
+    pub(crate) is_unreadable: bool,
 }
 
 impl ScannedStripe {
@@ -186,25 +188,40 @@ struct Scan {
     cursors: Vec<Cursor>,
 }
 
-/// Returns every stripe of `band` that has a readable header, by number, and the drives that could not be read. Fails
-/// if unreachable columns may hide one.
+/// What a scan has found in a band.
+pub(crate) struct ScannedBand {
+    /// Every stripe that has a readable header, by number.
+    pub(crate) stripes: BTreeMap<StripeNumber, ScannedStripe>,
+    /// The drives that could not be read.
+    pub(crate) unread: Vec<DriveId>,
+    /// Medium errors outside these stripes may hide all headers of a further stripe.
+    pub(crate) may_hide_stripe: bool,
+}
+
+/// Finds the stripes of `band`. Fails if unreachable columns may hide a stripe.
 pub(crate) async fn scan_band(
     core: &Rc<Core>,
     band: &Rc<BandState>,
     options: ScanOptions,
-) -> Result<(BTreeMap<StripeNumber, ScannedStripe>, Vec<DriveId>), VolumeError> {
+) -> Result<ScannedBand, VolumeError> {
     let scan = async || scan_once(core, band, &options).await;
     let Scan { stripes, cursors } = scan_unchanged(core, band, scan).await?;
     let missing = cursors.iter().filter(|cursor| cursor.missing);
     // The metadata service would otherwise mask the bug, since it counts the unread drives too.
-    if planted(Bug::RecoverFromTooFew) && missing.clone().count() > usize::from(band.geometry.m) {
-        return Ok((stripes, Vec::new()));
+    let is_masked = planted(Bug::RecoverFromTooFew) && missing.clone().count() > usize::from(band.geometry.m);
+    let unread = missing.filter(|_| !is_masked);
+    let unread = Vec::from_iter(unread.filter_map(|cursor| Some(band.chunk(cursor.column)?.drive)));
+    let unseen = hiding_columns(&cursors, &stripes);
+    let may_hide_stripe = unseen > band.geometry.m;
+    // Waiting cannot restore what only the medium lost.
+    if may_hide_stripe && !unread.is_empty() {
+        return Err(band.too_many_missing(unseen));
     }
-    let unread = missing.filter_map(|cursor| Some(band.chunk(cursor.column)?.drive));
-    match hiding_columns(&cursors, &stripes) {
-        unseen if unseen > band.geometry.m => Err(band.too_many_missing(unseen)),
-        _ => Ok((stripes, unread.collect())),
-    }
+    Ok(ScannedBand {
+        stripes,
+        unread,
+        may_hide_stripe,
+    })
 }
 
 /// A scan draws conclusions from absent headers. A chunk that a rebuild has replaced may be reused before a read of it
@@ -263,6 +280,7 @@ async fn scan_once(
                 header,
                 valid: ColumnSet::NONE,
                 needs_drives: false,
+                is_unreadable: false,
             });
             if whole {
                 stripe.valid = stripe.valid.with(part.column);
@@ -282,6 +300,11 @@ async fn scan_once(
     }
     for stripe in found.values_mut().filter(|stripe| !stripe.is_decodable()) {
         stripe.needs_drives = needs_offline_drives(core, band, stripe, &cursors);
+        let is_lost = |column: u8| cursors[usize::from(column)].lost.contains(&stripe.header.row);
+        let columns = stripe.header.shape.columns(band.geometry);
+        stripe.is_unreadable = columns
+            .filter(|column| !stripe.valid.contains(*column))
+            .all(is_lost);
     }
     Ok(Scan {
         stripes: found,
@@ -440,12 +463,7 @@ async fn read_batch(core: &Rc<Core>, band: &Rc<BandState>, cursor: &Cursor, coun
 /// Returns the largest number of columns in one row that could hide the header of an undiscovered stripe: columns that
 /// are unreachable or lost there, and not occupied by a known stripe. A stripe has more than m headers, so up to m such
 /// columns hide none.
-///
-/// Returns 0 unless a column is unreachable and so can come back. Waiting cannot restore what only the medium lost.
 fn hiding_columns(cursors: &[Cursor], found: &BTreeMap<StripeNumber, ScannedStripe>) -> u8 {
-    if cursors.iter().all(|cursor| !cursor.missing) {
-        return 0;
-    }
     let rows: BTreeSet<u32> = cursors
         .iter()
         .flat_map(|cursor| cursor.lost.iter().copied())

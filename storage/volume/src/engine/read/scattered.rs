@@ -4,6 +4,7 @@
 //! error against a drive, reconstructs or repairs. A timeout makes the drive suspect, as for any read.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use weft_block::Device;
 use weft_block::gather::{Gaps, Limits, Spans};
@@ -12,9 +13,8 @@ use weft_proto::id::DriveId;
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
 use super::cached;
-use super::column::timed_read;
+use super::column::{read_limit, timed_read};
 use crate::band::BandState;
-use crate::engine::health;
 use crate::engine::shared::Core;
 use crate::entry::MapEntry;
 use crate::format::checksum::block_crc;
@@ -136,6 +136,7 @@ async fn read_drive(core: Rc<Core>, rows: List<Located>, gaps: Gaps) -> Option<L
         length,
     };
     let merged = Spans::merge(ranges, limits);
+    let timeout = read_limit(&core, &rows[0].band);
     let read_command = |spans: &[LbaRange]| {
         PooledFuture::new(read_spans(
             Rc::clone(&core),
@@ -143,6 +144,7 @@ async fn read_drive(core: Rc<Core>, rows: List<Located>, gaps: Gaps) -> Option<L
             Rc::clone(&device),
             spans.into(),
             gaps,
+            timeout,
         ))
     };
     let commands: List<_> = split_into_commands(&merged.spans, length)
@@ -162,11 +164,9 @@ async fn read_spans(
     device: Device,
     spans: List<LbaRange>,
     gaps: Gaps,
+    timeout: Duration,
 ) -> List<Option<Bytes>> {
-    let read = timed_read(&core, drive, health::is_hdd(&core, drive), || {
-        device.read_gathered(&spans, gaps)
-    })
-    .await;
+    let read = timed_read(&core, drive, timeout, || device.read_gathered(&spans, gaps)).await;
     let mut data = read.and_then(Result::ok).unwrap_or_default().into_iter();
     let block_bytes = u64::from(device.info().block_bytes);
     let next_if_whole = |span: &LbaRange| {

@@ -91,9 +91,9 @@ async fn write_shards(core: &Rc<Core>, band: &Rc<BandState>, attempt: &Attempt) 
             let _step = PacedStep::start(attempt).await;
             check_band_unchanged(core, band, Some(&attempt.replacement))?;
             let options = ScanOptions::for_headers(from, from.saturating_add(WINDOW_ROWS));
-            let (stripes, missing) = read::scan_band(core, band, options).await?;
-            unread.extend(missing);
-            stripes
+            let scanned = read::scan_band(core, band, options).await?;
+            unread.extend(scanned.unread);
+            scanned.stripes
         };
         let mut shards = futures_util::stream::iter(stripes.into_values())
             .filter(|found| {

@@ -1,6 +1,7 @@
 //! Gets a new epoch its first band in a pool that has none left, by giving back bands that hold nothing.
 //!
-//! Pools keep room for takeovers. This is for one that an earlier release has filled, or a series of crashes.
+//! Pools keep room for takeovers. This is for a pool that an earlier release, or a series of crashes, has filled. A volume
+//! without such bands waits for space, and health says so.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

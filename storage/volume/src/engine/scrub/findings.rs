@@ -45,6 +45,7 @@ pub(super) struct Findings {
     pub(super) last_unused: Option<StripeNumber>,
     /// Every column was read, and every incomplete stripe could be judged.
     pub(super) is_complete: bool,
+    pub(super) unreachable: ColumnSet,
     /// A parity shard matches its checksum, and not its data. A rebuild would copy it as it is.
     pub(super) has_wrong_parity: bool,
     pub(super) valid_bytes: u64,
@@ -68,6 +69,7 @@ pub(super) async fn inspect(
         damaged: Vec::new(),
         last_unused: None,
         is_complete: verified.unreachable == ColumnSet::NONE,
+        unreachable: verified.unreachable,
         has_wrong_parity: verified.has_wrong_parity,
         valid_bytes: verified.valid_bytes,
         read_bytes: verified.read_bytes,

@@ -87,15 +87,17 @@ async fn read_blocks(
     count: u32,
 ) -> Option<Vec<Option<Bytes>>> {
     let mut blocks = Vec::with_capacity(count as usize);
-    match read::read_rows(core, band, column, row, count).await? {
+    match read::read_rows_patiently(core, band, column, row, count).await? {
         Ok(mut bytes) => blocks.extend((0..count).map(|_| Some(bytes.split_to(BLOCK_BYTES)))),
         Err(BlockError::Unrecovered { .. }) => {
             for row in row..row + count {
-                blocks.push(match read::read_rows(core, band, column, row, 1).await? {
-                    Ok(block) => Some(block),
-                    Err(BlockError::Unrecovered { .. }) => None,
-                    Err(_) => return None,
-                });
+                blocks.push(
+                    match read::read_rows_patiently(core, band, column, row, 1).await? {
+                        Ok(block) => Some(block),
+                        Err(BlockError::Unrecovered { .. }) => None,
+                        Err(_) => return None,
+                    },
+                );
             }
         }
         Err(_) => return None,

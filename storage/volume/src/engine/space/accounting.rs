@@ -1,7 +1,7 @@
 //! Keeps the pool informed of the space that the volume needs.
 //!
 //! Each root carries the map's estimate. This module adds roots where the pool waits for a figure, and corrects the
-//! estimate by a merge of the whole map where writes could fail by it.
+//! estimate by a merge of the whole map where writes could fail by it, and after large TRIMs.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -26,6 +26,13 @@ const SMALL_MAP_RECORDS: u64 = 1 << 19;
 const RECOUNT_PAUSE_FACTOR: u32 = 20;
 const RECOUNT_PAUSE_MIN: Duration = Duration::from_secs(5);
 
+/// A TRIM of so many blocks is large. The map samples such a range too coarsely to tell what the range held.
+const LARGE_TRIM_BLOCKS: u64 = 1024;
+
+/// The whole map is merged once large TRIMs cover as many blocks as its records divided by this. That merge writes about a
+/// fortieth of the trimmed bytes (calculated).
+const TRIMMED_DIVISOR: u64 = 4;
+
 /// The pause after a root that only carries the usage.
 const ROOT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -37,6 +44,11 @@ pub(super) struct Accounting {
     roots: Rc<Notify>,
     /// The map came from a root without garbage estimates, and has not been merged since.
     lacks_estimates: Cell<bool>,
+    /// The blocks that large TRIMs may have freed, and that have not made a merge due yet.
+    trimmed_blocks: Cell<u64>,
+    /// Counts the merges that large TRIMs have made due. `trim_merges_done` is its value before the last merge.
+    trim_merges_due: Cell<u64>,
+    trim_merges_done: Cell<u64>,
     /// A merge has changed the counts since the last root.
     has_merged: Cell<bool>,
     is_recounting: Cell<bool>,
@@ -53,6 +65,10 @@ impl Accounting {
     pub(super) fn hides_open_bands(&self) -> bool {
         let published = self.published.get();
         published.is_some_and(|(usage, _)| usage.open_bytes == 0)
+    }
+
+    fn is_trim_merge_due(&self) -> bool {
+        self.trim_merges_due.get() != self.trim_merges_done.get()
     }
 }
 
@@ -118,13 +134,35 @@ pub(crate) fn read_root(core: &Core, root: &Root) {
         .accounting
         .lacks_estimates
         .set(!is_loaded && !core.map().is_merged());
+    let is_trimmed = root.extensions.contains_key(&Root::TRIMMED);
+    core.space.accounting.trim_merges_due.set(is_trimmed.into());
 }
 
-pub(crate) fn root_section(core: &Core) -> Option<(u16, Vec<u8>)> {
-    Some((
-        GARBAGE_TAG,
-        has_estimates(core).then(|| core.map().garbage_section())??,
-    ))
+pub(crate) fn root_sections(core: &Core) -> Vec<(u16, Vec<u8>)> {
+    let mut sections = Vec::new();
+    if has_estimates(core) {
+        sections.extend(core.map().garbage_section().map(|section| (GARBAGE_TAG, section)));
+        if core.space.accounting.is_trim_merge_due() {
+            sections.push((Root::TRIMMED, Vec::new()));
+        }
+    }
+    sections
+}
+
+/// Records that a range of `blocks` blocks has been zeroed in the map.
+pub(crate) fn note_zeroed(core: &Core, blocks: u64) {
+    if blocks < LARGE_TRIM_BLOCKS {
+        return;
+    }
+    let state = &core.space.accounting;
+    let stats = core.map().stats();
+    let records = stats.run_records + (stats.delta_records + stats.frozen_records) as u64;
+    state.trimmed_blocks.update(|sum| sum + blocks.min(records));
+    if state.trimmed_blocks.get() >= LARGE_TRIM_BLOCKS.max(records / TRIMMED_DIVISOR) {
+        state.trimmed_blocks.set(0);
+        state.trim_merges_due.update(|due| due + 1);
+        core.compaction.wake();
+    }
 }
 
 pub(crate) fn note_merge(core: &Core) {
@@ -174,6 +212,7 @@ fn needs_merge(core: &Core) -> bool {
     core.space.pressure().is_some_and(|pressure| {
         let matters = pressure.admission >= Admission::HostsOnly || pressure.stall != Stall::None;
         state.lacks_estimates.get()
+            || state.is_trim_merge_due()
             || matters && state.merged_at.get() != Some(host_changes(core)) && !core.map().is_exact()
     })
 }
@@ -206,8 +245,10 @@ async fn recount(core: Rc<Core>) {
     if result.is_err() || core.map().prunings() != prunings {
         state.swept.borrow_mut().0 = u64::MAX;
     } else if core.is_serving() && needs_merge(&core) {
+        let trim_merges = state.trim_merges_due.get();
         result = checkpoint::merge_whole_map(&core, || false).await;
         if result.is_ok() {
+            state.trim_merges_done.set(trim_merges);
             state.lacks_estimates.set(false);
             state.merged_at.set(Some(changes));
         }

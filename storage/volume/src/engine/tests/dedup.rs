@@ -397,3 +397,22 @@ fn shared_blocks_count_although_the_sample_of_a_trim_takes_all_for_dead() {
     assert_eq!(estimate, 0, "the sample has to err for this test");
     assert_ne!(shared_bytes, 0);
 }
+
+#[test]
+fn shared_bytes_become_exact_after_a_large_trim() {
+    let mut pool = Pool::new(u64::MAX);
+    for start in [1, 60_000] {
+        pool.fill(start, 1000, |index| index + 1);
+    }
+    pool.pass();
+    assert_eq!(pool.count(), (0, 2000));
+    let member = &pool.member;
+    member.engine.set_pressure(weft_proto::space::Pressure::default());
+    let trimmed = LbaRange {
+        start: Lba(0),
+        count: 50_000,
+    };
+    member.run(member.engine.deallocate(vec![trimmed])).unwrap();
+    member.world.run_for(std::time::Duration::from_secs(6)).unwrap();
+    assert_eq!(member.engine.stats().shared_bytes, 1000 * BLOCK_BYTES as u64);
+}

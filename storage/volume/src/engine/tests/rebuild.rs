@@ -87,7 +87,10 @@ impl Fixture {
                 verify: false,
                 damaged_is_lost: true,
             };
-            let (found, _) = read::scan_band(&core, &band, options).await.expect("scanned");
+            let found = read::scan_band(&core, &band, options)
+                .await
+                .expect("scanned")
+                .stripes;
             found.into_keys().collect()
         }
     }

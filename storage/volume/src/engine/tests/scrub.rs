@@ -371,6 +371,7 @@ fn abandoned_stripes_and_offline_drives_are_no_damage() {
         !scrubbed.is_complete && scrubbed.damaged.is_empty(),
         "{scrubbed:?}"
     );
+    assert_eq!(scrubbed.unreachable_bytes, MIB);
     assert_eq!(fixture.engine.take_drive_errors(), BTreeMap::new());
 }
 
@@ -478,4 +479,36 @@ fn compaction_keeps_a_band_whose_only_good_copy_of_a_block_is_offline() {
     assert!(fixture.engine.0.band(first.band).is_none());
     fixture.check_all();
     assert_clean(&fixture.world);
+}
+
+#[test]
+fn a_scrub_repairs_a_sector_that_takes_a_second_to_fail() {
+    for lba in [SEALED, OPEN] {
+        let fixture = filled(6);
+        let entry = fixture.entry_of(lba);
+        let (drive, block) = fixture.locate(&entry, 0, entry.row);
+        drive.set_read_error(block);
+        drive.set_error_latency(Duration::from_secs(1));
+        let scrubbed = fixture.scrub(entry.band);
+        assert!(scrubbed.is_complete, "{scrubbed:?}");
+        assert_eq!(scrubbed.damaged, [(drive.id(), 1)].into());
+        assert_eq!(scrubbed.repaired, 1);
+        fixture.world.run_for(Duration::from_secs(10)).unwrap();
+        fixture.check_without_any_two(6);
+    }
+}
+
+#[test]
+fn without_parity_a_sector_that_takes_a_second_to_fail_is_an_error_and_is_reported() {
+    let mut fixture = empty(3, Geometry { k: 3, m: 0 });
+    fixture.write(0, &Vec::from_iter(1..=48)).unwrap();
+    let entry = fixture.entry_of(0);
+    let (drive, block) = fixture.locate(&entry, 0, entry.row);
+    drive.set_read_error(block);
+    drive.set_error_latency(Duration::from_secs(1));
+    let scrubbed = fixture.scrub(entry.band);
+    assert!(scrubbed.is_complete, "{scrubbed:?}");
+    assert_eq!(scrubbed.unrepaired, 1);
+    assert_eq!(fixture.read(0, 1), Err(BlockError::Unrecovered { start: Lba(0) }));
+    fixture.check(1, 47);
 }

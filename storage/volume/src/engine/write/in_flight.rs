@@ -27,6 +27,7 @@ use super::work::{Abandoned, BlockWork, Target, Work, ZeroWork};
 use crate::band::{BandState, Reservation};
 use crate::engine::compaction::LiveBlock;
 use crate::engine::shared::{Core, State};
+use crate::engine::space::accounting;
 use crate::engine::{checkpoint, health, zones};
 use crate::entry::{ColumnSet, MapEntry};
 use crate::format::header::{BlockRecord, StripeHeader, ZeroRecord, position};
@@ -116,11 +117,7 @@ pub(super) fn form_stripe(
     let positions = packing::arrange(&mut blocks, w, d);
     let reappends = blocks.iter().any(|block| !block.abandoned_in.is_empty())
         || zeroes.iter().any(|record| !record.abandoned_in.is_empty());
-    let (number, closed_through) = {
-        let mut numbers = core.write.numbers.borrow_mut();
-        let number = numbers.next(reappends);
-        (number, numbers.closed_through())
-    };
+    let number = core.write.numbers.borrow_mut().next(reappends);
     let reservation = band.writer.borrow_mut().reserve(number, w, d + 1, skipped);
     band.appended.update(|appended| appended + blocks.len() as u64);
     let header = StripeHeader {
@@ -130,7 +127,8 @@ pub(super) fn form_stripe(
         epoch: core.epoch,
         band: band.id,
         stripe: number,
-        closed_through,
+        closed_through: core.write.closed_through(),
+        complete_from: core.write.numbers.borrow().complete_from(),
         row: reservation.row,
         d: d as u16,
         geometry: band.geometry,
@@ -414,6 +412,8 @@ fn complete_stripe(core: &Rc<Core>, stripe: InFlightStripe) {
         core.compaction
             .copies()
             .supersede(core, record.range.start.0, record.range.count, record.sequence);
+        // First, because the range replaces the records that are still in memory.
+        accounting::note_zeroed(core, record.range.count);
         core.map().zero_range(record.range, record.sequence);
         checkpoint::zero_record_visible(core, record.sequence, record.range.count, &band);
         core.space.count_trim();
@@ -449,6 +449,7 @@ fn complete_stripe(core: &Rc<Core>, stripe: InFlightStripe) {
 /// Puts the stripe's parts back at the front of the queue. The stripe's number stays open until all parts are written again.
 fn abandon_stripe(core: &Rc<Core>, stripe: InFlightStripe) {
     core.counters.abandoned.add(1);
+    core.write.numbers.borrow_mut().abandon(stripe.number);
     let is_root = |block: &BlockWork| matches!(block.target, Target::Root(_));
     let (roots, blocks): (Vec<_>, Vec<_>) = stripe.blocks.into_iter().partition(is_root);
     for root in roots {

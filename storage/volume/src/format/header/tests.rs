@@ -34,6 +34,7 @@ fn header() -> StripeHeader {
         band: BandId(0x0B),
         stripe: StripeNumber(0x11),
         closed_through: StripeNumber(0x10),
+        complete_from: None,
         row: 7,
         d: 2,
         geometry: Geometry { k: 4, m: 2 },

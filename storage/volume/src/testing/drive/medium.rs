@@ -40,6 +40,11 @@ impl Medium {
         self.cache.range(start..start + count).next().is_none()
     }
 
+    pub(super) fn has_read_error(&self, range: LbaRange) -> bool {
+        let blocks = range.start.0..range.start.0.saturating_add(range.count);
+        self.read_errors.range(blocks).next().is_some()
+    }
+
     pub(super) fn read(&self, range: LbaRange) -> Result<Bytes, BlockError> {
         let blocks = range.start.0..range.start.0 + range.count;
         if let Some(block) = blocks.clone().find(|block| self.read_errors.contains(block)) {

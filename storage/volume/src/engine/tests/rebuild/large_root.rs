@@ -22,10 +22,10 @@ fn publish_root(fixture: &Fixture, blocks: usize) {
 /// Returns a stripe of `band` that holds nothing but table blocks.
 fn table_stripe(fixture: &Fixture, band: BandId) -> ScannedStripe {
     let core = Rc::clone(&fixture.engine.0);
-    let (stripes, _) = fixture.run(async move {
+    let stripes = fixture.run(async move {
         let band = core.band(band).unwrap();
         let options = ScanOptions::for_headers(0, band.rows);
-        read::scan_band(&core, &band, options).await.unwrap()
+        read::scan_band(&core, &band, options).await.unwrap().stripes
     });
     let is_table = |lba| PageId::from_lba(lba).is_some_and(PageId::is_table);
     let has_only_tables = |found: &ScannedStripe| {
