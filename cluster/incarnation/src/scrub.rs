@@ -3,6 +3,8 @@
 //! The leader or an operator starts a pass, and the owner performs it. One band is scrubbed at a time on each node:
 //! first those in which a read has met damage, then an operator's passes, then periodic ones. Damage that cannot be repaired counts in
 //! the running pass, and starts a pass if none is running, so that health reports the damage at once.
+//!
+//! A pass that cannot reach some drives ends as a partial pass. The owner keeps that pass, and completes it when it can.
 
 mod pass;
 
@@ -158,16 +160,20 @@ impl Scrubber {
             volume.damaged.append(&mut volume.engine.take_damaged_bands());
             // A map from before the epoch may have an old cursor.
             let current = map.volumes.get(&id).filter(|volume| volume.epoch == epoch);
-            let running = current.and_then(|volume| volume.scrub.running);
-            if running.map(|pass| pass.number) != volume.pass.as_ref().map(|pass| pass.number) {
-                volume.recorded = (running.map(|pass| pass.progress).unwrap_or_default(), false);
-                volume.pass = running.map(|pass| {
+            let scrub = current.map(|volume| volume.scrub).unwrap_or_default();
+            let wanted = scrub.current();
+            if wanted.map(|pass| pass.number) != volume.pass.as_ref().map(|pass| pass.number) {
+                volume.recorded = (wanted.map(|pass| pass.progress).unwrap_or_default(), false);
+                volume.pass = wanted.map(|pass| {
                     let bands = volume.engine.band_usage().into_iter().map(|usage| usage.band);
                     let sizes =
                         bands.map(|band| (band.id, band.chunk_size.bytes() * u64::from(band.geometry.n())));
                     Pass::resume(self.starts.take(now, pass.by, period, count), &pass, sizes)
                 });
-                if volume.pass.is_some() {
+                if let Some(pass) = &mut volume.pass {
+                    if scrub.running.is_none() {
+                        pass.await_drives();
+                    }
                     volume.damaged.append(&mut volume.unrepaired);
                 }
             }
@@ -233,17 +239,19 @@ impl Scrubber {
     /// Records every pass that has finished or found its first lasting damage, and now and then the pass that has waited longest.
     async fn record_progress(&mut self) {
         let now = self.now();
+        let may_be_partial = self.ownership.map().supports(Feature::PartialScrub);
         let mut behind: Vec<_> = self
             .volumes
             .iter_mut()
-            .filter(|(_, volume)| volume.has_news())
+            .filter(|(_, volume)| volume.has_news(may_be_partial))
             .collect();
         behind.sort_by_key(|(_, volume)| volume.recorded_at);
         for (id, volume) in behind {
             let Some(pass) = &volume.pass else { continue };
-            let (progress, finished) = (pass.progress, pass.is_finished());
+            let (progress, finished) = pass.record(may_be_partial);
             let is_first_damage = progress.unrepaired > 0 && volume.recorded.0.unrepaired == 0;
-            if !finished && !is_first_damage {
+            let has_ended = finished && (!volume.recorded.1 || progress.unverified_bytes == 0);
+            if !has_ended && !is_first_damage {
                 if now < self.next_record_at {
                     continue;
                 }
@@ -257,10 +265,11 @@ impl Scrubber {
                 finished,
             };
             match self.ownership.propose(command).await {
-                Ok(_) if finished => tracing::info!(
+                Ok(_) if has_ended => tracing::info!(
                     volume = %id,
                     pass = pass.number,
                     verified_bytes = progress.verified_bytes,
+                    unverified_bytes = progress.unverified_bytes,
                     repaired = progress.repaired,
                     unrepaired = progress.unrepaired,
                     "scrub finished"
@@ -298,9 +307,9 @@ impl VolumeScrub {
         }
     }
 
-    fn has_news(&self) -> bool {
+    fn has_news(&self, may_be_partial: bool) -> bool {
         let pass = self.pass.as_ref();
-        pass.is_some_and(|pass| (pass.progress, pass.is_finished()) != self.recorded)
+        pass.is_some_and(|pass| pass.record(may_be_partial) != self.recorded)
     }
 }
 
@@ -324,7 +333,12 @@ async fn scrub_band(ownership: &Ownership, volume: VolumeId, engine: &Engine, ba
         Ok(scrubbed) => scrubbed,
         // The band has been freed.
         Err(VolumeError::UnknownBand { .. }) => complete,
-        Err(error @ VolumeError::Map(_)) if !error.waits_for_drives() => {
+        // The map is needed to tell damage from stripes that are not in use.
+        Err(error) if error.waits_for_drives() => Scrubbed {
+            unreachable_bytes: u64::MAX,
+            ..Scrubbed::default()
+        },
+        Err(error @ VolumeError::Map(_)) => {
             tracing::error!(%volume, %band, %error, "scrub cannot repair the band: a block of the page map is lost");
             Scrubbed {
                 unrepaired: 1,

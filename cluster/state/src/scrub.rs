@@ -15,8 +15,12 @@ pub struct ScrubState {
     pub passes: u64,
     /// The pass in progress.
     pub running: Option<ScrubPass>,
-    /// The last pass that finished. All data that is older than its start has been verified.
+    /// The last pass that verified all data that is older than its start.
     pub last: Option<ScrubPass>,
+    /// A later pass, which has ended without the data on missing drives. Its owner verifies that data when the drives are back
+    /// or rebuilt, and the pass then becomes `last`. Level 8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub partial: Option<ScrubPass>,
     /// The volume was recovered from the drives, and no pass has finished since. A column may be a stale or incomplete
     /// copy, so the volume may tolerate fewer failures than its bands suggest.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -24,12 +28,48 @@ pub struct ScrubState {
 }
 
 impl ScrubState {
-    /// Whether the last pass or the running one has found damage that it could not repair.
+    /// Returns the damaged shards that could not be repaired. Only a complete pass lowers this number.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unrepaired(&self) -> u64 {
+        let passes = self.last.iter().chain(&self.partial).chain(&self.running);
+        passes.map(|pass| pass.progress.unrepaired).max().unwrap_or(0)
+    }
+
+    /// Whether a pass has found damage that it could not repair.
     #[doc(hidden)]
     #[must_use]
     pub fn has_unrepaired(&self) -> bool {
-        let mut passes = self.last.iter().chain(&self.running);
-        passes.any(|pass| pass.progress.unrepaired > 0)
+        self.unrepaired() > 0
+    }
+
+    /// Returns the latest pass that has ended, complete or not.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ended(&self) -> Option<ScrubPass> {
+        self.partial.or(self.last)
+    }
+
+    /// Returns the pass that the owner works on.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn current(&self) -> Option<ScrubPass> {
+        self.running.or(self.partial)
+    }
+
+    /// Ends the current pass with these totals.
+    fn end(&mut self, mut pass: ScrubPass) {
+        self.running = None;
+        let earlier = self.partial.take();
+        if pass.progress.unverified_bytes == 0 {
+            self.last = Some(pass);
+            self.is_unverified = false;
+            return;
+        }
+        // The damage that an earlier partial pass has found may lie in the bands that were not verified now.
+        let known = earlier.map_or(0, |earlier| earlier.progress.unrepaired);
+        pass.progress.unrepaired = pass.progress.unrepaired.max(known);
+        self.partial = Some(pass);
     }
 }
 
@@ -56,7 +96,7 @@ pub struct ScrubProgress {
     /// All bands up to this one have been verified.
     #[schemars(with = "Option<u64>")]
     pub cursor: Option<BandId>,
-    /// Drive space of the bands that have been verified.
+    /// Drive space that has been verified.
     pub verified_bytes: u64,
     /// Drive space of the bands that are left.
     pub remaining_bytes: u64,
@@ -64,6 +104,24 @@ pub struct ScrubProgress {
     pub repaired: u64,
     /// Damaged shards that could not be repaired.
     pub unrepaired: u64,
+    /// Drive space that could not be verified, because drives are missing. Absent if 0. Level 8.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub unverified_bytes: u64,
+}
+
+impl ScrubProgress {
+    /// Returns the drive space that the pass covers.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn total_bytes(&self) -> u64 {
+        self.verified_bytes
+            .saturating_add(self.remaining_bytes)
+            .saturating_add(self.unverified_bytes)
+    }
+}
+
+fn is_zero(bytes: &u64) -> bool {
+    *bytes == 0
 }
 
 impl ClusterState {
@@ -111,23 +169,91 @@ impl ClusterState {
         self.owner_at(id, epoch)?;
         let scrub = &mut self.volume_mut(id)?.scrub;
         let before = *scrub;
-        if let Some(running) = &mut scrub.running
-            && running.number == pass
-            && running.progress.cursor <= progress.cursor
+        if let Some(current) = scrub.current()
+            && current.number == pass
+            && current.progress.cursor <= progress.cursor
         {
-            running.progress = progress;
+            let current = ScrubPass { progress, ..current };
             if finished {
-                scrub.last = scrub.running.take();
-                scrub.is_unverified = false;
+                scrub.end(current);
+            } else if scrub.running.is_some() {
+                scrub.running = Some(current);
             }
         }
         let changed = *scrub != before;
-        if changed && finished {
+        if scrub.last != before.last {
             self.change_drives(
                 |drive| drive.unverified_volumes.contains(&id),
                 |drive| _ = drive.unverified_volumes.remove(&id),
             );
         }
         Ok(self.reply_to_change(changed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_proto::id::DriveId;
+
+    use super::*;
+    use crate::command::DriveCommand;
+    use crate::tests::{Checked, geometry};
+    use crate::{Command, Level};
+
+    const VOLUME: VolumeId = VolumeId(1);
+    const DRIVE: DriveId = DriveId(1);
+
+    fn finish(pass: u64, unverified_bytes: u64, unrepaired: u64) -> Command {
+        Command::RecordScrub {
+            volume: VOLUME,
+            epoch: Epoch(1),
+            pass,
+            progress: ScrubProgress {
+                unverified_bytes,
+                unrepaired,
+                ..ScrubProgress::default()
+            },
+            finished: true,
+        }
+    }
+
+    #[test]
+    fn a_partial_pass_ends_but_clears_nothing_until_the_rest_is_verified() {
+        let mut cluster = Checked::cluster(2, 64, geometry(1, 1));
+        assert_eq!(cluster.volume("v"), VOLUME);
+        cluster.serve(VOLUME, 1);
+        cluster.state.map.level = Level::SMALL_CLUSTERS;
+        assert!(matches!(
+            cluster.refuse(finish(1, 9, 0)),
+            Refusal::NeedsLevel { .. }
+        ));
+        cluster.state.map.level = Level::MAX;
+        cluster.state.volume_mut(VOLUME).unwrap().scrub.is_unverified = true;
+        let scrub = |cluster: &Checked| cluster.state.map.volumes[&VOLUME].scrub;
+        let is_outdated =
+            |cluster: &Checked| cluster.state.map.is_outdated(&cluster.state.map.drives[&DRIVE]);
+        // Each mark starts a pass.
+        let outdated = Command::Drive(DriveCommand::SetOutdated { drive: DRIVE, at: 9 });
+        cluster.accept(outdated.clone());
+        cluster.accept(finish(1, 9, 3));
+        cluster.accept(outdated);
+        assert_eq!(
+            cluster.accept(finish(1, 0, 0)),
+            Reply::Unchanged,
+            "a later pass runs"
+        );
+        cluster.accept(finish(2, 9, 0));
+        let partial = scrub(&cluster);
+        assert!(partial.running.is_none() && partial.last.is_none());
+        assert_eq!(partial.partial.map(|pass| pass.number), Some(2));
+        assert_eq!(partial.unrepaired(), 3);
+        assert!(partial.is_unverified && is_outdated(&cluster));
+
+        cluster.accept(finish(2, 0, 0));
+        let complete = scrub(&cluster);
+        assert_eq!(complete.last.map(|pass| pass.number), Some(2));
+        assert!(complete.partial.is_none() && !complete.has_unrepaired());
+        assert!(!complete.is_unverified && !is_outdated(&cluster));
+        assert_eq!(cluster.accept(finish(2, 9, 0)), Reply::Unchanged);
     }
 }

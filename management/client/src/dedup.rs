@@ -121,9 +121,7 @@ impl DedupStatus {
         } else {
             let status = volume.and_then(|store| health.volumes.get(&store.id));
             let is_impaired = status.is_some_and(|status| status.health != VolumeHealth::Healthy)
-                || volume
-                    .and_then(|store| store.scrub.last)
-                    .is_some_and(|scrub| scrub.progress.unrepaired > 0);
+                || volume.is_some_and(|store| store.scrub.has_unrepaired());
             (state == DedupState::Sharing && is_impaired)
                 .then_some("no more blocks are shared until the store has full redundancy and no damage; see `weft health`")
         };

@@ -28,7 +28,7 @@ pub struct ScrubStatus {
     /// Whether it has an owner that is up and serves it. A pass makes no progress otherwise.
     #[serde(skip)]
     pub has_owner: bool,
-    /// The pass in progress, and the last one that finished.
+    /// The pass in progress, and the last passes that have ended.
     #[serde(flatten)]
     pub scrub: ScrubState,
 }
@@ -42,7 +42,8 @@ pub struct StartedScrub {
     /// The volume's ID.
     #[serde(skip)]
     pub id: VolumeId,
-    /// The number of the pass. It has finished once [`ScrubState::last`] has this number or a higher one.
+    /// The number of the pass. It has ended once [`ScrubState::last`] or [`ScrubState::partial`] has this number or a
+    /// higher one.
     pub pass: u64,
     /// Whether an operator had started it before.
     pub already_running: bool,
@@ -69,7 +70,10 @@ impl Client {
                 else {
                     continue;
                 };
-                let finished = volume.scrub.last.filter(|pass| pass.number > before.scrub.passes);
+                let finished = volume
+                    .scrub
+                    .ended()
+                    .filter(|pass| pass.number > before.scrub.passes);
                 let mut passes = volume.scrub.running.into_iter().chain(finished);
                 match passes.find(|pass| pass.by == Origin::Operator) {
                     Some(pass) => started.push(StartedScrub {

@@ -14,7 +14,7 @@ use super::{Failure, Result, Session};
 /// `weft scrub …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum ScrubCommand {
-    /// Verify volumes now. With --wait, exits with 1 if damage is found that cannot be repaired.
+    /// Verify volumes now. With --wait, exits with 1 if damage remains, or if missing drives leave data unverified.
     Start {
         /// Volume names. Their bases and stores are verified too. Default: all volumes.
         #[arg(value_name = "VOLUME")]
@@ -30,10 +30,11 @@ pub(crate) enum ScrubCommand {
     },
 }
 
-const HEADER: [&str; 6] = [
+const HEADER: [&str; 7] = [
     "VOLUME",
     "LAST PASS STARTED",
     "VERIFIED",
+    "NOT VERIFIED",
     "REPAIRED",
     "UNREPAIRED",
     "IN PROGRESS",
@@ -50,7 +51,20 @@ impl Session {
                 let started = self.client.start_scrub(&volumes).await?;
                 self.output.note(&started_text(&started));
                 if wait.wait && !started.is_empty() {
-                    return self.report_scrub(&self.wait_for_scrub(&started, wait.timeout).await?);
+                    let ended = self.wait_for_scrub(&started, wait.timeout).await?;
+                    let is_gone = |scrub: &&StartedScrub| ended.iter().all(|status| status.id != scrub.id);
+                    let mut named = started.iter().filter(|scrub| volumes.contains(&scrub.volume));
+                    if let Some(gone) = named.find(is_gone) {
+                        let message = format!("volume {} was deleted during the scrub", gone.volume);
+                        return Err(Failure::Error(Exit::NotFound, message));
+                    }
+                    if started.iter().any(|scrub| scrub.already_running) {
+                        eprintln!(
+                            "weft: warning: a pass that was already in progress does not cover data that was written after its \
+                             start; repeat the command to verify that data"
+                        );
+                    }
+                    return self.report_scrub(&ended);
                 }
                 self.output.one(&started, |started| match started.is_empty() {
                     true => String::new(),
@@ -75,7 +89,7 @@ impl Session {
             let is_left = |volume: &&ScrubStatus| {
                 volume
                     .scrub
-                    .last
+                    .ended()
                     .is_none_or(|last| last.number < passes[&volume.id])
             };
             let left: Vec<&ScrubStatus> = volumes.iter().filter(is_left).collect();
@@ -87,7 +101,7 @@ impl Session {
             wait.show(
                 Progress::bytes(running.map(|pass| pass.progress.remaining_bytes).sum())
                     .detail(Some(format!(
-                        "{} of {} verified",
+                        "{} of {} done",
                         volumes.len() - left.len(),
                         format_count(volumes.len(), "volume")
                     )))
@@ -98,22 +112,33 @@ impl Session {
 
     fn report_scrub(&self, volumes: &[ScrubStatus]) -> Result<()> {
         self.output.rows(&HEADER, volumes, row);
-        let is_damaged =
-            |volume: &&ScrubStatus| volume.scrub.last.is_some_and(|last| last.progress.unrepaired > 0);
-        let damaged: Vec<&str> = volumes
-            .iter()
-            .filter(is_damaged)
-            .map(|volume| volume.volume.as_str())
-            .collect();
-        if damaged.is_empty() {
+        let shortfalls = shortfalls(volumes);
+        for shortfall in &shortfalls {
+            eprintln!("weft: {shortfall}");
+        }
+        if shortfalls.is_empty() {
             return Ok(());
         }
-        eprintln!(
-            "weft: damage remains unrepaired in {}; see `weft health`",
-            damaged.join(", ")
-        );
         Err(Failure::Verdict(Exit::Failed.code()))
     }
+}
+
+/// Returns a message for each reason why the ended passes do not show `volumes` to be intact.
+fn shortfalls(volumes: &[ScrubStatus]) -> Vec<String> {
+    let names = |is_affected: fn(&ScrubStatus) -> bool| {
+        let affected = volumes.iter().filter(|volume| is_affected(volume));
+        let names = Vec::from_iter(affected.map(|volume| volume.volume.as_str()));
+        (!names.is_empty()).then(|| names.join(", "))
+    };
+    let damaged = names(|volume| volume.scrub.has_unrepaired())
+        .map(|names| format!("damage remains unrepaired in {names}; see `weft health`"));
+    let partial = names(|volume| volume.scrub.partial.is_some()).map(|names| {
+        format!(
+            "missing drives leave part of {names} unverified; `weft health` names the drives, and the scrub continues when \
+             they are back or rebuilt"
+        )
+    });
+    damaged.into_iter().chain(partial).collect()
 }
 
 fn started_text(started: &[StartedScrub]) -> String {
@@ -129,13 +154,13 @@ fn started_text(started: &[StartedScrub]) -> String {
 }
 
 fn row(status: &ScrubStatus) -> Vec<String> {
-    let last = status.scrub.last;
+    let last = status.scrub.ended();
     let running = status.scrub.running.map(|pass| {
         let progress = pass.progress;
-        let total = progress.verified_bytes + progress.remaining_bytes;
+        let total = progress.total_bytes();
         let mut text = format!(
             "{} % since {}",
-            progress.verified_bytes * 100 / total.max(1),
+            (total - progress.remaining_bytes) * 100 / total.max(1),
             timestamp(pass.started_at)
         );
         if progress.repaired + progress.unrepaired > 0 {
@@ -150,8 +175,9 @@ fn row(status: &ScrubStatus) -> Vec<String> {
         status.volume.clone(),
         last.map_or_else(|| "never".to_owned(), |pass| timestamp(pass.started_at)),
         or_dash(last.map(|pass| format_bytes(pass.progress.verified_bytes))),
+        or_dash(last.map(|pass| format_bytes(pass.progress.unverified_bytes))),
         or_dash(last.map(|pass| pass.progress.repaired)),
-        or_dash(last.map(|pass| pass.progress.unrepaired)),
+        or_dash(last.map(|_| status.scrub.unrepaired())),
         or_dash(running),
     ]
 }

@@ -86,3 +86,49 @@ fn a_scrub_repairs_a_damaged_drive_before_another_one_is_lost() {
     });
     assert_eq!(metric(&agents, "weft_volume_checksum_mismatches_total"), 0.0);
 }
+
+#[test]
+fn a_scrub_ends_without_a_missing_drive_and_verifies_the_rest_when_the_drive_returns() {
+    let folder = folder();
+    let mut agents = cluster(folder.path(), 3, 128);
+    volume_with(&agents, "data", "16MiB", "2+1");
+    agents
+        .wait_until("the first periodic pass", |agents| last_pass(agents).is_some())
+        .unwrap();
+    let first = last_pass(&agents).unwrap();
+    let missing = (agents.owner("data").unwrap() + 1) % 3;
+    agents.kill(missing).unwrap();
+    let status =
+        |agents: &Agents| agents.weft_json(&["scrub", "status", "data"]).unwrap_or_default()[0].clone();
+    agents
+        .wait_until("the cluster has a leader", |agents| {
+            agents
+                .weft_ok(&["cluster", "set", "--scrub-period", "9d"])
+                .is_ok()
+        })
+        .unwrap();
+
+    let scrub = ["scrub", "start", "data", "--wait", "--timeout", "60s"];
+    let output = agents.weft(&scrub).unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{said}");
+    assert!(
+        said.contains("missing drives leave part of data unverified"),
+        "{said}"
+    );
+    let ended = status(&agents);
+    assert_eq!(ended["last"], first);
+    let bytes = |field: &str| ended["partial"]["progress"][field].as_u64().unwrap();
+    assert!(
+        bytes("unverified_bytes") > 0 && bytes("verified_bytes") > 0,
+        "{ended}"
+    );
+
+    agents.start(missing).unwrap();
+    agents
+        .wait_until("the pass is complete", |agents| {
+            status(agents)["last"]["number"] == ended["partial"]["number"]
+        })
+        .unwrap();
+    assert!(status(&agents)["partial"].is_null());
+}

@@ -14,7 +14,8 @@ use super::{BACKUP_KEY, REPOSITORY};
 use crate::scenario::cluster::{Cluster, WAIT_LIMIT};
 
 /// What a command may say when it fails for a reason that passes.
-const TRANSIENT: [&str; 4] = [
+const TRANSIENT: [&str; 5] = [
+    "missing drives leave part of",
     "is using the repository",
     "try again",
     "still in progress",

@@ -20,6 +20,10 @@ const RATE_MIN: f64 = MIB as f64;
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(300);
 
+/// Rounds of retries after which a pass ends without the drives that stay unreachable. A drive that has merely stalled
+/// is back by then.
+const ROUNDS_BEFORE_END: u32 = 3;
+
 /// Time between the starts of two periodic passes on a node. Each is paced by itself, so the passes of many small volumes
 /// would otherwise run at full speed together.
 const START_GAP: Duration = Duration::from_secs(2);
@@ -57,6 +61,13 @@ impl Starts {
     }
 }
 
+/// The part of a band that lies on unreachable drives.
+struct Unverified {
+    bytes: u64,
+    /// The value of [`Pass::rounds`] at the first attempt.
+    since_round: u32,
+}
+
 /// The part of a pass that one epoch performs.
 pub(super) struct Pass {
     pub(super) number: u64,
@@ -64,8 +75,14 @@ pub(super) struct Pass {
     pub(super) progress: ScrubProgress,
     /// The bands above the cursor, with their sizes.
     ahead: BTreeMap<BandId, u64>,
-    /// Those of them that have been verified. The cursor waits for the bands before them.
+    /// The bands of `ahead` that have been verified. The cursor waits for the bands before them.
     verified: BTreeSet<BandId>,
+    /// The bands of `ahead` that have been verified except on unreachable drives.
+    unverified: BTreeMap<BandId, Unverified>,
+    /// An earlier owner has verified all bands except on unreachable drives.
+    awaits_drives: bool,
+    /// Counts the rounds of retries.
+    rounds: u32,
     queue: VecDeque<BandId>,
     /// Bands that could not be verified, for example because a drive is offline.
     deferred: Vec<BandId>,
@@ -87,16 +104,22 @@ impl Pass {
     ) -> Self {
         let is_ahead = |(band, _): &(BandId, u64)| Some(*band) > pass.progress.cursor && *band < pass.end;
         let ahead: BTreeMap<_, _> = bands.into_iter().filter(is_ahead).collect();
+        let remaining_bytes = ahead.values().sum();
         Self {
             number: pass.number,
             by: pass.by,
             progress: ScrubProgress {
-                remaining_bytes: ahead.values().sum(),
+                verified_bytes: pass.progress.total_bytes().saturating_sub(remaining_bytes),
+                remaining_bytes,
+                unverified_bytes: 0,
                 ..pass.progress
             },
             queue: ahead.keys().copied().collect(),
             ahead,
             verified: BTreeSet::new(),
+            unverified: BTreeMap::new(),
+            awaits_drives: false,
+            rounds: 0,
             deferred: Vec::new(),
             unrepaired: BTreeMap::new(),
             retry_at: start,
@@ -106,8 +129,26 @@ impl Pass {
         }
     }
 
-    pub(super) fn is_finished(&self) -> bool {
-        self.ahead.is_empty()
+    /// Makes every band wait until all its drives are reachable. An earlier owner has read the other drives.
+    pub(super) fn await_drives(&mut self) {
+        self.awaits_drives = true;
+        self.deferred.extend(self.queue.drain(..));
+    }
+
+    /// Whether all that is left lies on drives that stay unreachable.
+    fn is_finished(&self) -> bool {
+        let has_waited = |band: &Unverified| self.rounds - band.since_round >= ROUNDS_BEFORE_END;
+        self.progress.remaining_bytes == 0 && self.unverified.values().all(has_waited)
+    }
+
+    /// Returns the progress to record, and whether the pass has ended. Unless the pass `may_be_partial`, the data on
+    /// unreachable drives counts as left.
+    pub(super) fn record(&self, may_be_partial: bool) -> (ScrubProgress, bool) {
+        let mut progress = self.progress;
+        if !may_be_partial {
+            progress.remaining_bytes += std::mem::take(&mut progress.unverified_bytes);
+        }
+        (progress, self.is_finished() && progress.remaining_bytes == 0)
     }
 
     /// Returns when the next band is due, or `None` if there is none.
@@ -115,7 +156,7 @@ impl Pass {
         if self.queue.is_empty() {
             return (!self.deferred.is_empty()).then_some(self.retry_at);
         }
-        let total = (self.progress.verified_bytes + self.progress.remaining_bytes) as f64;
+        let total = self.progress.total_bytes() as f64;
         let rate = match (self.by, period_seconds) {
             (Origin::Operator, _) => return Some(self.resumed_at),
             (Origin::Automatic, 0) => RATE_MIN,
@@ -127,15 +168,18 @@ impl Pass {
         )
     }
 
-    /// Takes the band that is due. A band is tried again only once `is_reachable` says that all its drives are back.
+    /// Takes the band that is due. A band that lacked drives is tried again only once `is_reachable` says that all its
+    /// drives are back.
     pub(super) fn next_band(
         &mut self,
         now: Timestamp,
         is_reachable: impl Fn(BandId) -> bool,
     ) -> Option<BandId> {
         if self.queue.is_empty() {
-            self.queue
-                .extend(self.deferred.extract_if(.., |band| is_reachable(*band)));
+            let lacked_drives = |band: &BandId| self.awaits_drives || self.unverified.contains_key(band);
+            let is_due = |band: &mut BandId| !lacked_drives(band) || is_reachable(*band);
+            self.queue.extend(self.deferred.extract_if(.., is_due));
+            self.rounds = self.rounds.saturating_add(1);
             self.retry_at = now.after(self.retry_delay);
             if !self.queue.is_empty() {
                 self.retry_delay = (self.retry_delay * 2).min(RETRY_MAX);
@@ -157,6 +201,9 @@ impl Pass {
     pub(super) fn band_ended(&mut self, band: BandId, scrubbed: &Scrubbed) {
         self.read_bytes += scrubbed.read_bytes;
         self.progress.repaired += scrubbed.repaired;
+        if scrubbed.is_complete || scrubbed.unreachable_bytes > 0 {
+            self.count_bytes(band, scrubbed.unreachable_bytes);
+        }
         if !scrubbed.is_complete {
             // Drives that return may make its damage repairable.
             return self.deferred.push(band);
@@ -166,10 +213,28 @@ impl Pass {
         while let Some(first) = self.ahead.first_entry()
             && self.verified.remove(first.key())
         {
-            let (band, bytes) = first.remove_entry();
-            self.progress.cursor = Some(band);
-            self.progress.verified_bytes += bytes;
-            self.progress.remaining_bytes -= bytes;
+            self.progress.cursor = Some(*first.key());
+            first.remove();
+        }
+    }
+
+    /// Counts `band` as verified except for `unreachable_bytes`, in place of any earlier attempt.
+    fn count_bytes(&mut self, band: BandId, unreachable_bytes: u64) {
+        let band_bytes = self.ahead[&band];
+        let earlier = self.unverified.remove(&band);
+        let progress = &mut self.progress;
+        if let Some(earlier) = &earlier {
+            progress.unverified_bytes -= earlier.bytes;
+            progress.verified_bytes -= band_bytes - earlier.bytes;
+        } else {
+            progress.remaining_bytes -= band_bytes;
+        }
+        let bytes = unreachable_bytes.min(band_bytes);
+        progress.unverified_bytes += bytes;
+        progress.verified_bytes += band_bytes - bytes;
+        if bytes > 0 {
+            let since_round = earlier.map_or(self.rounds, |earlier| earlier.since_round);
+            self.unverified.insert(band, Unverified { bytes, since_round });
         }
     }
 }
@@ -200,6 +265,7 @@ mod tests {
         Scrubbed {
             is_complete,
             read_bytes: BAND_BYTES,
+            unreachable_bytes: if is_complete { 0 } else { BAND_BYTES / 6 },
             ..Scrubbed::default()
         }
     }
@@ -273,5 +339,63 @@ mod tests {
         run(&mut pass, 1);
         assert_eq!(pass.progress.cursor, Some(BandId(3)));
         assert!(pass.is_finished());
+    }
+
+    /// Returns a pass over three bands that has ended without one of the six drives of the last two.
+    fn partial() -> Pass {
+        let now = Timestamp(0);
+        let mut pass = resume(now, &started(Origin::Operator, 3));
+        run(&mut pass, 1);
+        // The first attempt is interrupted, and is repeated although the drive is missing.
+        for result in [Scrubbed::default(), scrubbed(false), scrubbed(false)] {
+            let band = pass.next_band(now, |_| false).unwrap();
+            pass.band_ended(band, &result);
+        }
+        for _ in 0..ROUNDS_BEFORE_END {
+            assert!(!pass.is_finished());
+            assert_eq!(pass.next_band(now, |_| false), None);
+        }
+        pass
+    }
+
+    fn assert_complete(pass: &Pass) {
+        let expected = ScrubProgress {
+            cursor: Some(BandId(3)),
+            verified_bytes: 3 * BAND_BYTES,
+            ..ScrubProgress::default()
+        };
+        assert!(pass.is_finished());
+        assert_eq!(pass.progress, expected);
+    }
+
+    #[test]
+    fn a_pass_ends_without_a_missing_drive_and_verifies_the_rest_when_the_drive_returns() {
+        let mut pass = partial();
+        assert_eq!(pass.record(true), (pass.progress, true));
+        let waiting = ScrubProgress {
+            remaining_bytes: BAND_BYTES / 3,
+            unverified_bytes: 0,
+            ..pass.progress
+        };
+        assert_eq!(pass.record(false), (waiting, false));
+        assert_eq!(pass.progress.cursor, Some(BandId(1)));
+        assert_eq!(pass.progress.unverified_bytes, BAND_BYTES / 3);
+        assert_eq!(pass.progress.verified_bytes, 3 * BAND_BYTES - BAND_BYTES / 3);
+        run(&mut pass, 2);
+        assert_complete(&pass);
+    }
+
+    #[test]
+    fn the_next_owner_reads_the_rest_of_a_partial_pass_only_when_the_drive_returns() {
+        let recorded = ScrubPass {
+            progress: partial().progress,
+            ..started(Origin::Operator, 3)
+        };
+        let mut pass = resume(Timestamp(0), &recorded);
+        pass.await_drives();
+        assert_eq!(pass.next_band(Timestamp(0), |_| false), None);
+        assert!(!pass.is_finished());
+        run(&mut pass, 2);
+        assert_complete(&pass);
     }
 }

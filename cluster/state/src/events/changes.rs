@@ -14,6 +14,7 @@ use crate::map::{
     Presentation, Volume,
 };
 use crate::model::Operation;
+use crate::scrub::ScrubPass;
 use crate::services::{Services, format_interval};
 
 /// Returns the events of one command. Nodes come first, so that a failure precedes the takeovers that it causes.
@@ -563,7 +564,10 @@ impl Subject<'_> {
                 );
             }
         }
-        let Some(pass) = new.last.filter(|_| new.last != old.last) else {
+        // A partial pass causes one event when it ends, and one when it is complete.
+        let stage =
+            |pass: Option<ScrubPass>| pass.map(|pass| (pass.number, pass.progress.unverified_bytes > 0));
+        let Some(pass) = new.ended().filter(|_| stage(new.ended()) != stage(old.ended())) else {
             return;
         };
         let (repaired, unrepaired) = (pass.progress.repaired, pass.progress.unrepaired);
@@ -571,7 +575,12 @@ impl Subject<'_> {
             let found = format!("damaged shards: {repaired} repaired, {unrepaired} not repaired");
             self.add("scrub_found_damage", format!("was scrubbed; {found}"));
         } else if pass.by == Origin::Operator {
-            self.add("scrub_finished", "was scrubbed, and has no damage");
+            let predicate = if new.partial.is_some() {
+                "was scrubbed except on missing drives; no damage was found"
+            } else {
+                "was scrubbed, and has no damage"
+            };
+            self.add("scrub_finished", predicate);
         }
     }
 }

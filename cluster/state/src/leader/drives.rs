@@ -415,7 +415,7 @@ fn start_scrubs(unix_now: u64, map: &ClusterMap) -> impl Iterator<Item = Command
     map.volumes.values().filter_map(move |volume| {
         let scrub = &volume.scrub;
         let is_due = scrub
-            .last
+            .ended()
             .is_none_or(|last| unix_now.abs_diff(last.started_at) >= period / 2);
         let is_idle = scrub.running.is_none() && matches!(volume.phase, Phase::Serving { .. });
         (period > 0 && is_due && is_idle).then_some(Command::StartScrub {

@@ -49,8 +49,7 @@ impl ClusterState {
     pub(crate) fn soundness_updates(&self, reports: &Reports) -> Vec<Command> {
         let update = |volume: &Volume| {
             let store = volume.services.store.as_ref()?;
-            let mut scrubs = volume.scrub.last.iter().chain(&volume.scrub.running);
-            let is_sound = scrubs.all(|scrub| scrub.progress.unrepaired == 0)
+            let is_sound = !volume.scrub.has_unrepaired()
                 && owner_report(volume, reports).is_some_and(|(_, report)| {
                     report.leased && report.redundancy.health == VolumeHealth::Healthy
                 });
