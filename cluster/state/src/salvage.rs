@@ -9,7 +9,7 @@ mod tests;
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, VolumeId};
+use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, SnapshotId, VolumeId};
 
 use crate::layout::BandRecord;
 use crate::map::{Phase, Volume};
@@ -80,6 +80,11 @@ pub struct Loss {
     pub recent_writes_may_be_missing: bool,
     /// Bands with more than m lost columns that have not been emptied and freed yet.
     pub dead_bands: u64,
+    /// In a [`SalvageCommand::RecordLoss`], the snapshots in which the owner has found lost blocks. With `None` every
+    /// snapshot is marked, although the newest may be intact. The state does not keep this field. Level 8.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub damaged_snapshots: Option<BTreeSet<SnapshotId>>,
 }
 
 /// A part of a volume.
@@ -137,6 +142,13 @@ pub enum SalvageCommand {
     },
 }
 
+impl SalvageCommand {
+    /// Whether the command has [`Loss::damaged_snapshots`].
+    pub(crate) fn names_snapshots(&self) -> bool {
+        matches!(self, Self::RecordLoss { loss, .. } if loss.damaged_snapshots.is_some())
+    }
+}
+
 impl SalvageState {
     /// Whether no salvage was ever requested or recorded.
     #[must_use]
@@ -192,6 +204,7 @@ impl ClusterState {
         let volume = self.volume(id)?;
         let mut state = volume.salvage.clone();
         let mut marks_snapshots = false;
+        let mut damaged_snapshots = None;
         match command {
             SalvageCommand::Preview { number, .. } | SalvageCommand::Start { number, .. }
                 if Some(number) != state.requests.checked_add(1) => {}
@@ -244,9 +257,10 @@ impl ClusterState {
                     state.answered = Some((request, outcome));
                 }
             }
-            SalvageCommand::RecordLoss { epoch, loss, .. } => {
+            SalvageCommand::RecordLoss { epoch, mut loss, .. } => {
                 self.owner_at(id, epoch)?;
                 loss.check()?;
+                damaged_snapshots = loss.damaged_snapshots.take();
                 marks_snapshots = state.has_lost_blocks() || loss.lost_bytes > 0;
                 state.loss = Some(loss);
             }
@@ -261,8 +275,11 @@ impl ClusterState {
         if is_salvaged {
             volume.services.distrust_replica_contents();
         }
-        for snapshot in volume.services.snapshots.values_mut() {
-            snapshot.may_lack_blocks |= marks_snapshots;
+        for (id, snapshot) in &mut volume.services.snapshots {
+            let is_damaged = damaged_snapshots
+                .as_ref()
+                .is_none_or(|damaged| damaged.contains(id));
+            snapshot.may_lack_blocks |= marks_snapshots && is_damaged;
         }
         Ok(self.reply_to_change(changed))
     }

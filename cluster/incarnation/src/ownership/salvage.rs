@@ -11,14 +11,14 @@ use std::time::Duration;
 
 use futures_util::future::select;
 use weft_proto::band::EpochGrant;
-use weft_proto::id::{DriveId, Epoch, VolumeId};
+use weft_proto::id::{DriveId, Epoch, SnapshotId, VolumeId};
 use weft_proto::units::BLOCK_BYTES;
 use weft_state::map::{Phase, Volume};
 use weft_state::redundancy::MissingDrives;
 use weft_state::salvage::{
     ByteRange, Loss, Outcome, RANGES_MAX, REASON_BYTES_MAX, SalvageCommand, SalvageRequest,
 };
-use weft_state::{ClusterMap, Command};
+use weft_state::{ClusterMap, Command, Feature};
 use weft_volume::engine::{self, Engine, Opening, SalvageOrder};
 use weft_volume::error::VolumeError;
 use weft_volume::format::header::HeaderKey;
@@ -111,9 +111,7 @@ impl Ownership {
             (None, Some(engine)) => {
                 let loss = self.count(volume.id, &engine).await;
                 if let Some(loss) = loss.filter(|loss| volume.salvage.loss.as_ref() != Some(loss)) {
-                    let (volume, epoch) = (volume.id, volume.epoch);
-                    self.propose_salvage(SalvageCommand::RecordLoss { volume, epoch, loss })
-                        .await;
+                    self.record_loss(volume, &engine, loss).await;
                 }
                 return;
             }
@@ -123,6 +121,38 @@ impl Ownership {
             self.answer(volume.id, volume.epoch, request.number, outcome)
                 .await;
         }
+    }
+
+    /// Commits a new count, with the snapshots that have lost blocks. A snapshot that is cut after this check has lost blocks
+    /// only if `loss` has, and is then checked with the next count.
+    async fn record_loss(&self, volume: &Volume, engine: &Engine, mut loss: Loss) {
+        if self.map().supports(Feature::DamagedSnapshots) {
+            let recorded_bytes = volume.salvage.loss.as_ref().map_or(0, |last| last.lost_bytes);
+            let has_lost_blocks = recorded_bytes > 0 || loss.lost_bytes > 0;
+            let is_marked = |id: &SnapshotId| {
+                let snapshot = volume.services.snapshots.get(id);
+                snapshot.is_some_and(|snapshot| snapshot.may_lack_blocks)
+            };
+            let snapshots = engine.snapshots().into_keys();
+            let mut damaged = BTreeSet::new();
+            for id in snapshots.filter(|id| has_lost_blocks && !is_marked(id)) {
+                match engine.has_lost_blocks_in(id).await {
+                    Ok(is_damaged) => damaged.extend(is_damaged.then_some(id)),
+                    // The count stays due.
+                    Err(error) => {
+                        tracing::debug!(volume = %volume.id, %error, "cannot check a snapshot for lost blocks; retrying");
+                        return;
+                    }
+                }
+            }
+            loss.damaged_snapshots = Some(damaged);
+        }
+        let command = SalvageCommand::RecordLoss {
+            volume: volume.id,
+            epoch: volume.epoch,
+            loss,
+        };
+        self.propose_salvage(command).await;
     }
 
     /// Returns the outcome of a dry run, or `None` if the volume's phase has changed and it has to be repeated.
@@ -306,5 +336,6 @@ fn loss_in_bytes(loss: &engine::Loss) -> Loss {
         lost_ranges: ranges.collect(),
         recent_writes_may_be_missing: loss.writes_vanished,
         dead_bands: loss.dead_bands,
+        damaged_snapshots: None,
     }
 }

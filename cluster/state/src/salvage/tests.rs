@@ -157,3 +157,38 @@ fn repeated_commands_change_nothing_and_only_a_real_salvage_has_events() {
         ["salvage_started", "volume_salvaged", "lost_blocks_cleared"]
     );
 }
+
+#[test]
+fn a_late_count_marks_only_the_snapshots_that_have_lost_blocks() {
+    let mut cluster = Checked::cluster(2, 64, geometry(1, 1));
+    cluster.state.map.level = Level::MAX;
+    let volume = cluster.volume("v");
+    cluster.serve(volume, 1);
+    let record = |lost_bytes, damaged_snapshots| {
+        let loss = Loss {
+            lost_bytes,
+            damaged_snapshots,
+            ..Loss::default()
+        };
+        let epoch = Epoch(1);
+        Command::Salvage(SalvageCommand::RecordLoss { volume, epoch, loss })
+    };
+    cluster.accept(record(4096, None));
+    for (uuid, name) in [(1, "before"), (2, "after")] {
+        let snapshot = crate::services::NewSnapshot {
+            name: name.to_owned(),
+            volumes: [(volume, [uuid; 16])].into(),
+            at: 0,
+            schedule: None,
+        };
+        cluster.accept(crate::services::ServiceCommand::CreateSnapshot(snapshot).into());
+    }
+    let services = &cluster.state.map.volumes[&volume].services;
+    let damaged = [services.snapshot_named("before").unwrap().0];
+    cluster.accept(record(0, Some(damaged.into())));
+    let volume = &cluster.state.map.volumes[&volume];
+    let marked = volume.services.snapshots.values();
+    let marked = Vec::from_iter(marked.map(|snapshot| (snapshot.name.as_str(), snapshot.may_lack_blocks)));
+    assert_eq!(marked, [("before", true), ("after", false)]);
+    assert_eq!(volume.salvage.loss, Some(Loss::default()));
+}
