@@ -1,11 +1,12 @@
 //! How much of a pool's free space a band, a replacement chunk or a new volume may take.
 
-use weft_proto::band::{BandPurpose, ChunkSize, Geometry};
+use weft_proto::band::{BandPurpose, ChunkSize, Geometry, Tier};
 use weft_proto::id::DriveId;
 use weft_proto::units::{MIB, format_bytes};
 
 use super::{FILL_ADMITTED, Reserve};
-use crate::map::{Pool, Volume};
+use crate::map::{Phase, Pool, Volume};
+use crate::propose::{BandRequest, propose_bands};
 use crate::reserve::PoolSpace;
 use crate::{ClusterState, Feature, Refusal};
 
@@ -160,6 +161,24 @@ impl ClusterState {
             held_mib,
             zoned_size: self.map.zoned_chunk_size(pool),
         }
+    }
+
+    /// Whether `volume` is being taken over, and its pool has no band for the new epoch's first root.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn takeover_lacks_space(&self, volume: &Volume) -> bool {
+        let request = BandRequest {
+            volume: volume.id,
+            epoch: volume.epoch,
+            request: 0,
+            purpose: BandPurpose::Internal,
+            tier: Tier::Capacity,
+            chunk_size: ChunkSize::Mib1,
+            count: 1,
+            patient: false,
+        };
+        matches!(volume.phase, Phase::Recovering { .. })
+            && matches!(propose_bands(self, &request), Err(Refusal::NoSpace { .. }))
     }
 
     /// Checks that a chunk on `source` may be replaced by one on `target`. A rebuild that cannot finish stops before hosts

@@ -301,3 +301,24 @@ fn a_quota_closes_a_pool_until_it_is_raised() {
         .accept(SpaceCommand::SetQuota { pool: POOL, bytes: 0 }.into());
     assert_eq!(pool.admission(), Admission::Open);
 }
+
+#[test]
+fn a_takeover_lacks_space_while_the_pool_has_no_band() {
+    let mut pool = Pool::new(2, 64);
+    let [waiting, other] = [1, 2].map(VolumeId);
+    while pool.grant(other, BandPurpose::Internal) {}
+    let lacks_space = |pool: &Pool| {
+        let state = &pool.0.state;
+        state.takeover_lacks_space(&state.map.volumes[&waiting])
+    };
+    assert!(!lacks_space(&pool), "the volume is served");
+    pool.0.start(NodeId(1));
+    pool.0.begin(waiting, 2).unwrap();
+    assert!(lacks_space(&pool));
+    let band = *pool.0.state.layouts[&other].bands.keys().last().unwrap();
+    let record = pool.0.state.layout_mut(other).bands.get_mut(&band).unwrap();
+    record.settled = true;
+    pool.0.state.free_band(other, band, &[]);
+    pool.0.state.update_sums();
+    assert!(!lacks_space(&pool));
+}
