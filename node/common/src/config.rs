@@ -13,12 +13,13 @@ mod limits;
 mod paths;
 mod peer;
 pub mod preflight;
+mod text;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use serde::de::IntoDeserializer as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use weft_block::polling::SPAN_DEFAULT;
@@ -467,10 +468,21 @@ impl Config {
     }
 
     fn parse_with_warnings(text: &str, warnings: &mut Vec<String>) -> anyhow::Result<Self> {
-        let table: toml::Table = text.parse()?;
-        refuse_unknown_keys("", &table)?;
-        let mut config: Self = toml::from_str(text)?;
-        addresses::complete(&mut config, &table, warnings)?;
+        let table: toml::Table = text.parse().map_err(|error| text::explain(text, &error))?;
+        let lookalikes = text::lookalikes(&table);
+        let config = Self::from_table(text, &table, warnings).map_err(|error| match lookalikes.first() {
+            Some(lookalike) => anyhow!("{error:#}; also, {lookalike}"),
+            None => error,
+        })?;
+        warnings.extend(lookalikes);
+        Ok(config)
+    }
+
+    /// `table` is the parsed `text`. Only the text has the line numbers for errors.
+    fn from_table(text: &str, table: &toml::Table, warnings: &mut Vec<String>) -> anyhow::Result<Self> {
+        refuse_unknown_keys("", table)?;
+        let mut config: Self = toml::from_str(text).map_err(|error| text::explain(text, &error))?;
+        addresses::complete(&mut config, table, warnings)?;
         config.check()?;
         Ok(config)
     }
@@ -634,7 +646,7 @@ fn refuse_unknown_keys(table_name: &str, table: &toml::Table) -> anyhow::Result<
                     || format!("known keys: {}", known.join(", ")),
                     |(_, name)| format!("did you mean `{name}`?"),
                 );
-            bail!("unknown key `{shown}`; {nearest}");
+            bail!("unknown key `{}`; {nearest}", shown.escape_default());
         }
         let tables: Vec<&toml::Table> = match value {
             toml::Value::Table(inner) => vec![inner],

@@ -1,7 +1,7 @@
-//! Relative paths and `~` in the configuration.
+//! Relative paths, `~`, variables and empty paths in the configuration.
 //!
-//! Earlier releases took both literally, from the working directory. Data that lies there is still used, because an
-//! agent that overlooked it would start empty.
+//! Release 0.1 took relative paths and `~` literally, from the working directory. Data that lies there is still used, because
+//! an agent that overlooked the data would start empty.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -42,6 +42,17 @@ impl Bases {
     pub(super) fn resolve(&self, config: &mut Config, warnings: &mut Vec<String>) -> anyhow::Result<()> {
         let written = config.data_dir.clone();
         config.data_dir = self.choose("data_dir", &written, has_state, false, warnings)?;
+        // A new agent would create the wrong directory. An agent that has run there must start again.
+        if let Some(mistake) = mistake(&written) {
+            let is_in_use = has_state(&config.data_dir)
+                || config.data_dir.join("lock").exists()
+                || config.data_dir.is_dir() && !written.as_os_str().is_empty();
+            ensure!(
+                is_in_use,
+                "data_dir = {written:?} {mistake}; write an absolute path, such as \"/var/lib/weft\""
+            );
+        }
+        warnings.extend(self.warning("data_dir", &written, &config.data_dir));
         if written.is_relative() && !has_state(&config.data_dir) {
             warnings.push(format!(
                 "data_dir = {written:?} is {}, which holds no cluster state; if this agent was in a cluster, set \
@@ -51,39 +62,47 @@ impl Bases {
         }
         let is_old_layout = self.literal(&written).as_ref() == Some(&config.data_dir)
             && self.expand(&written).ok().as_ref() != Some(&config.data_dir);
+        let is_drive = |path: &Path| path.exists() && !path.is_dir();
         for drive in &mut config.drives {
-            drive.path = self.choose("drive.path", &drive.path, Path::exists, is_old_layout, warnings)?;
+            let path = self.choose("drive.path", &drive.path, is_drive, is_old_layout, warnings)?;
+            warnings.extend(self.warning("drive.path", &drive.path, &path));
+            drive.path = path;
         }
-        let join = &mut config.join;
-        let files = [
-            &mut join.bootstrap_secret_file,
-            &mut join.token_file,
-            &mut config.encryption.key_file,
-            &mut config.engine.read_cache,
-            &mut config.api.certificate_file,
-            &mut config.api.key_file,
+        let mut resolve = |key: &str, written: &Path| {
+            let path = self
+                .expand(written)
+                .with_context(|| format!("{key} = {written:?}"))?;
+            warnings.extend(self.warning(key, written, &path));
+            anyhow::Ok(path)
+        };
+        let mut files = vec![
+            (
+                "join.bootstrap_secret_file",
+                &mut config.join.bootstrap_secret_file,
+            ),
+            ("join.token_file", &mut config.join.token_file),
+            ("encryption.key_file", &mut config.encryption.key_file),
+            ("engine.read_cache", &mut config.engine.read_cache),
+            ("api.certificate_file", &mut config.api.certificate_file),
+            ("api.key_file", &mut config.api.key_file),
         ];
         for repository in &mut config.api.repositories {
             // A malformed location stays as it is, for the check that follows.
             if !repository.location.contains("://")
                 && repository.location.parse::<weft_backup::Location>().is_ok()
             {
-                repository.location = self.expand(repository.location.as_ref())?.display().to_string();
+                let directory = resolve("api.repository.location", repository.location.as_ref())?;
+                repository.location = directory.display().to_string();
             }
+            files.push(("api.repository.key_file", &mut repository.key_file));
         }
-        let repository_keys = config
-            .api
-            .repositories
-            .iter_mut()
-            .map(|repository| &mut repository.key_file);
-        let credentials = config.peers.iter_mut().map(|peer| &mut peer.credential_file);
-        for path in files
-            .into_iter()
-            .chain(repository_keys)
-            .chain(credentials)
-            .flatten()
-        {
-            *path = self.expand(path)?;
+        for peer in &mut config.peers {
+            files.push(("peer.credential_file", &mut peer.credential_file));
+        }
+        for (key, file) in files {
+            if let Some(path) = file {
+                *path = resolve(key, path)?;
+            }
         }
         for (key, directories) in [
             ("drive_directories", &mut config.drive_directories),
@@ -94,12 +113,30 @@ impl Bases {
                     !directory.as_os_str().is_empty(),
                     "{key} has an empty path; remove it"
                 );
-                *directory = self
-                    .expand(directory)
-                    .with_context(|| format!("{key}: {directory:?}"))?;
+                *directory = resolve(key, directory)?;
             }
         }
+        if let Some(program) = config.encryption.key_command.first()
+            && (program.starts_with('~') || has_variable(program))
+        {
+            warnings.push(format!(
+                "encryption.key_command starts with {program:?}, but no shell expands `~` or a variable; write the \
+                 program's absolute path"
+            ));
+        }
         Ok(())
+    }
+
+    /// Returns a warning if `written` probably does not mean what its author thinks. The agent uses the path `resolved`.
+    fn warning(&self, key: &str, written: &Path, resolved: &Path) -> Option<String> {
+        let is_in_home = written.starts_with("~") && self.expand(written).is_ok_and(|path| path == resolved);
+        let problem = mistake(written).or(is_in_home.then_some(
+            "starts at the home directory of the user who runs the command, and a service may run as another user",
+        ))?;
+        Some(format!(
+            "{key} = {written:?} {problem}; here it means {}. Write the absolute path that you intend",
+            resolved.display()
+        ))
     }
 
     /// Returns the meaning of `written` at which something `is_present`. If there is nothing at either, `is_old_layout`
@@ -162,6 +199,24 @@ impl Bases {
     }
 }
 
+/// Describes what makes `written` a likely mistake, although the path is valid.
+fn mistake(written: &Path) -> Option<&'static str> {
+    if written.as_os_str().is_empty() {
+        Some("is empty")
+    } else if has_variable(&written.to_string_lossy()) {
+        Some("has a variable, which Weft does not expand")
+    } else if written.iter().skip(1).any(|part| part == "~") {
+        Some("has `~` after its start, which Weft does not expand")
+    } else {
+        None
+    }
+}
+
+fn has_variable(text: &str) -> bool {
+    let starts_name = |next: char| next.is_ascii_alphabetic() || matches!(next, '_' | '{' | '(');
+    text.split('$').skip(1).any(|rest| rest.starts_with(starts_name))
+}
+
 pub(super) fn is_same_file(a: &Path, b: &Path) -> bool {
     let identity = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
     a == b || identity(a).is_some_and(|a| identity(b) == Some(a))
@@ -220,6 +275,69 @@ mod tests {
             assert!(warnings.contains("as earlier releases did"), "{warnings}");
         }
         assert_eq!(resolve("/x", "d.img", &["cwd/d.img"]).unwrap().0[1], "cwd/d.img");
+    }
+
+    #[test]
+    fn a_mistaken_data_directory_is_refused_unless_it_is_in_use() {
+        for (written, problem) in [
+            ("", "is empty"),
+            ("$HOME/weft", "has a variable"),
+            ("weft-${HOSTNAME}", "has a variable"),
+            ("./~/weft", "has `~` after its start"),
+        ] {
+            let start = format!("data_dir = {written:?} {problem}");
+            let error = resolve(written, "/dev/x", &["etc/agent.toml"]).unwrap_err();
+            assert!(
+                error.starts_with(&start) && error.contains("/var/lib/weft"),
+                "{error}"
+            );
+            for (base, file) in [
+                ("etc", "lock"),
+                ("etc", "identity.json"),
+                ("cwd", "identity.json"),
+            ] {
+                let directory = Path::new(base).join(written);
+                let file = directory.join(file);
+                let (paths, warnings) = resolve(written, "/dev/x", &[file.to_str().unwrap()]).unwrap();
+                assert_eq!(Path::new(&paths[0]), directory);
+                assert!(warnings.contains(&start), "{warnings}");
+            }
+        }
+        let warnings = resolve("/x", "", &["etc/a", "cwd/b"]).unwrap().1;
+        assert!(warnings.starts_with("drive.path = \"\" is empty"), "{warnings}");
+        assert_eq!(resolve("/srv/a$/b~", "/dev/x", &[]).unwrap().1, "");
+    }
+
+    #[test]
+    fn every_other_path_gets_a_warning() {
+        let bases = Bases {
+            file: "/absent/etc".into(),
+            working: None,
+            home: Some("/absent/home".into()),
+        };
+        let warnings = |lines: &str| {
+            let mut config = Config::parse(&format!("name = 'n'\ndata_dir = '/x'\n{lines}")).unwrap();
+            let mut warnings = Vec::new();
+            bases.resolve(&mut config, &mut warnings).unwrap();
+            warnings
+        };
+        for (written, meaning) in [("$HOME/a", "/absent/etc/$HOME/a"), ("~/a", "/absent/home/a")] {
+            let lines = "drive_directories = [P]\nguests.socket_directories = [P]\ndrive = [{path = P}]\n\
+                join = {bootstrap_secret_file = P, token_file = P, cluster = ['127.0.0.1:1']}\n\
+                encryption = {key_file = P, key_command = [P]}\n\
+                api = {certificate_file = P, key_file = P, repository = [{name = 'r', location = P, key_file = P}]}\n\
+                peer = [{name = 'p', cluster = ['127.0.0.1:1'], credential_file = P}]";
+            let warnings = warnings(&lines.replace('P', &format!("{written:?}")));
+            assert_eq!(warnings.len(), lines.matches('P').count(), "{warnings:?}");
+            assert!(warnings[0].starts_with(&format!("drive.path = {written:?} ")));
+            assert!(warnings[0].contains(&format!("here it means {meaning}.")));
+        }
+        assert_eq!(
+            warnings("engine.read_cache = ''"),
+            [
+                "engine.read_cache = \"\" is empty; here it means /absent/etc. Write the absolute path that you intend"
+            ]
+        );
     }
 
     #[test]
