@@ -89,7 +89,8 @@ pub fn main(options: Options) -> LocalBoxFuture<'static, u8> {
     );
     Box::pin(async {
         let Err(error) = run(options).await else { return 0 };
-        let _ = writeln!(std::io::stderr(), "weft adapter: {error:#}");
+        let message = weft_proto::nqn::escape(&format!("{error:#}"));
+        let _ = writeln!(std::io::stderr(), "weft adapter: {message}");
         1
     })
 }

@@ -97,6 +97,7 @@ fn restart(occasion: &str) -> u8 {
 
 /// Prints a fatal error and returns the exit code. Does not panic if standard error is full or closed.
 fn report_fatal(message: &str) -> u8 {
+    let message = weft_proto::nqn::escape(message);
     let _ = writeln!(std::io::stderr(), "weft agent: {message}");
     1
 }
