@@ -40,6 +40,28 @@ impl ClusterMap {
             .widest(geometry.m, self.spread(pool, drives))
             .min(width)
     }
+
+    /// Checks that a volume of `geometry` may have this size.
+    #[doc(hidden)]
+    pub fn check_volume_size(&self, size_bytes: u64, geometry: Geometry) -> Result<(), Refusal> {
+        if size_bytes == 0 || !size_bytes.is_multiple_of(BLOCK_BYTES as u64) {
+            return Err(invalid("size_bytes", "whole blocks of 4096 bytes, at least one"));
+        }
+        let by_settings = self
+            .cluster
+            .as_ref()
+            .map_or(u64::MAX, |cluster| cluster.settings.volume_bytes_max);
+        let band_bytes = u64::from(geometry.k) * ChunkSize::Mib64.bytes();
+        let max_bytes = by_settings.min(self.constants.volume_bands_max * band_bytes);
+        if size_bytes > max_bytes {
+            return Err(Refusal::VolumeTooLarge {
+                geometry,
+                size_bytes,
+                max_bytes,
+            });
+        }
+        Ok(())
+    }
 }
 
 impl ClusterState {
@@ -353,24 +375,7 @@ impl ClusterState {
     }
 
     pub(super) fn check_size(&self, size_bytes: u64, geometry: Geometry) -> Result<(), Refusal> {
-        if size_bytes == 0 || !size_bytes.is_multiple_of(BLOCK_BYTES as u64) {
-            return Err(invalid("size_bytes", "whole blocks of 4096 bytes, at least one"));
-        }
-        let by_settings = self
-            .map
-            .cluster
-            .as_ref()
-            .map_or(u64::MAX, |cluster| cluster.settings.volume_bytes_max);
-        let band_bytes = u64::from(geometry.k) * ChunkSize::Mib64.bytes();
-        let max_bytes = by_settings.min(self.map.constants.volume_bands_max * band_bytes);
-        if size_bytes > max_bytes {
-            return Err(Refusal::VolumeTooLarge {
-                geometry,
-                size_bytes,
-                max_bytes,
-            });
-        }
-        Ok(())
+        self.map.check_volume_size(size_bytes, geometry)
     }
 
     pub(super) fn check_node_known(&self, node: NodeId) -> Result<(), Refusal> {

@@ -32,6 +32,18 @@ pub struct UnfinishedVolume {
 }
 
 impl Client {
+    /// Checks the settings and the size of `spec`, before slow work that precedes [`Client::begin_filling`].
+    ///
+    /// # Errors
+    /// As [`VolumeSpec::resolve`]. `Refused` if the volume would be too large.
+    #[doc(hidden)]
+    pub async fn check_volume_spec(&self, spec: &VolumeSpec) -> Result<()> {
+        let map = self.map_without_volumes().await?;
+        spec.resolve(&map)?;
+        let geometry = spec.geometry.unwrap_or(pool_named(&map, &spec.pool)?.geometry);
+        Ok(map.check_volume_size(spec.size_bytes, geometry)?)
+    }
+
     /// Creates the volume of `spec` under `temporary_name`, or resumes the one that has the same `source`. Leftovers of other
     /// attempts at that name are deleted. `note` learns of both.
     ///

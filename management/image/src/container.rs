@@ -53,26 +53,40 @@ pub(crate) struct Container {
     hole: Range<u64>,
 }
 
-impl Container {
-    /// Checks the header in `head` before it calls `file`, which may have to copy the whole image.
-    pub(crate) fn open(
-        layout: Layout,
-        head: &[u8],
-        file: impl FnOnce() -> Result<Window>,
-        warnings: &mut Vec<String>,
-    ) -> Result<Self> {
+/// The first sector of a container, which is checked without the rest of the file.
+pub(crate) struct Header(LayoutHeader);
+
+enum LayoutHeader {
+    Qcow2(qcow2::Header),
+    Vmdk(vmdk::Header),
+}
+
+impl Header {
+    pub(crate) fn parse(layout: Layout, head: &[u8], warnings: &mut Vec<String>) -> Result<Self> {
         if head.len() < SIGNATURE_BYTES {
             return Err(truncated("it ends inside its header"));
         }
-        if layout == Layout::Qcow2 {
-            let header = qcow2::Header::parse(head, warnings)?;
-            let file = file()?;
-            Ok(Self::new(qcow2::Qcow2::open(header, &file)?, file))
+        Ok(Self(if layout == Layout::Qcow2 {
+            LayoutHeader::Qcow2(qcow2::Header::parse(head, warnings)?)
         } else {
-            let header = vmdk::Header::parse(head, warnings)?;
-            let file = file()?;
-            Ok(Self::new(vmdk::Vmdk::open(header, &file)?, file))
+            LayoutHeader::Vmdk(vmdk::Header::parse(head, warnings)?)
+        }))
+    }
+
+    pub(crate) fn disk_bytes(&self) -> u64 {
+        match &self.0 {
+            LayoutHeader::Qcow2(header) => header.disk_bytes,
+            LayoutHeader::Vmdk(header) => header.disk_bytes,
         }
+    }
+}
+
+impl Container {
+    pub(crate) fn open(header: Header, file: Window) -> Result<Self> {
+        Ok(match header.0 {
+            LayoutHeader::Qcow2(header) => Self::new(qcow2::Qcow2::open(header, &file)?, file),
+            LayoutHeader::Vmdk(header) => Self::new(vmdk::Vmdk::open(header, &file)?, file),
+        })
     }
 
     fn new(mapping: impl Mapping + 'static, file: Window) -> Self {

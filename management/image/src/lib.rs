@@ -24,6 +24,8 @@ mod writer;
 pub use checksum::Checksum;
 pub use error::Error;
 pub use format::Format;
+#[doc(hidden)]
+pub use reader::Opening;
 pub use reader::{Options, Reader, Summary};
 pub use source::Input;
 pub use writer::Writer;

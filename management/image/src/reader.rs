@@ -4,11 +4,11 @@ use std::io::{self, Read as _};
 use std::path::PathBuf;
 
 use crate::checksum::{Checksum, Hasher};
-use crate::container::Container;
+use crate::container::{Container, Header};
 use crate::detect::Claim;
 use crate::disk::{Disk, check_size};
 use crate::error::{Error, Result, refused, truncated};
-use crate::format::{Format, Layout};
+use crate::format::{Format, Layout, Packing};
 use crate::partitions::{Partitions, Shortfall};
 use crate::signature::{SIGNATURE_BYTES, Signature};
 use crate::source::{Input, Source};
@@ -50,6 +50,110 @@ pub struct Summary {
     pub warnings: Vec<String>,
 }
 
+/// An image of which only the header has been read and checked.
+pub struct Opening {
+    unpacker: Unpacker,
+    /// The input, if it is an uncompressed file.
+    file: Option<Window>,
+    /// `None` for a raw disk.
+    header: Option<Header>,
+    disk_bytes: Option<u64>,
+    layout: Layout,
+    packing: Option<Packing>,
+    claim: Claim,
+    force: bool,
+    scratch_directory: Option<PathBuf>,
+    warnings: Vec<String>,
+}
+
+impl Opening {
+    /// Reads and checks the header.
+    ///
+    /// # Errors
+    /// `Refused` if the image is empty, ambiguous or unsupported, or if its header is damaged or exceeds a limit.
+    pub fn start(input: Input, options: Options) -> Result<Self> {
+        let claim = Claim::new(&options);
+        let mut source = Source::new(input, Hasher::new(options.checksum, options.no_checksum))?;
+        let mut head = Vec::new();
+        (&mut source)
+            .take(SIGNATURE_BYTES as u64)
+            .read_to_end(&mut head)?;
+        check_size(head.len() as u64)?;
+        let packing = claim.packing(Signature::from_head(&head))?;
+        let file = source.window().filter(|_| packing.is_none()).cloned();
+        let unpacked_bytes = source.known_bytes().filter(|_| packing.is_none());
+
+        let unpacker = Unpacker::new(head, source, packing)?;
+        let signature = find_signature(unpacker.head(), file.as_ref())?;
+        let layout = claim.layout(signature, packing)?;
+        let mut warnings = Vec::new();
+        let header = if layout == Layout::Raw {
+            let noun = signature.map(Signature::noun);
+            warnings.extend(noun.map(|noun| format!("looks like {noun}, but is taken as a raw disk")));
+            None
+        } else {
+            Some(Header::parse(layout, unpacker.head(), &mut warnings)?)
+        };
+        Ok(Self {
+            unpacker,
+            file,
+            disk_bytes: header.as_ref().map(Header::disk_bytes).or(unpacked_bytes),
+            header,
+            layout,
+            packing,
+            claim,
+            force: options.force,
+            scratch_directory: options.scratch_directory,
+            warnings,
+        })
+    }
+
+    /// The size of the decoded disk, if it is known beforehand.
+    pub fn disk_bytes(&self) -> Option<u64> {
+        self.disk_bytes
+    }
+
+    /// Reads the container's tables and the partition table. A packed or piped container is copied completely first.
+    ///
+    /// # Errors
+    /// `Refused` if the image is already known to be damaged or truncated.
+    pub fn finish(mut self) -> Result<Reader> {
+        let header = self.header.take();
+        let container = header.map(|header| self.open_container(header)).transpose()?;
+        let mut disk = Disk::new(self.unpacker, container);
+        let mut reader = Reader {
+            partitions: Partitions::read(&mut disk)?,
+            disk,
+            disk_bytes: self.disk_bytes,
+            claim: self.claim,
+            format: Format::new(self.layout, self.packing),
+            force: self.force,
+            has_failed: false,
+            warnings: self.warnings,
+        };
+        if let Some(bytes) = self.disk_bytes {
+            reader.check_partitions(check_size(bytes)?)?;
+        }
+        Ok(reader)
+    }
+
+    fn open_container(&mut self, header: Header) -> Result<Container> {
+        if let Some(file) = self.file.take() {
+            return Container::open(header, file);
+        }
+        let Some(directory) = &self.scratch_directory else {
+            return Err(refused(format!(
+                "is {} in a stream, which needs scratch space; \
+                 unpack it and make it raw with `qemu-img convert -O raw`, or use `weft volume import`",
+                self.layout.noun()
+            )));
+        };
+        let file = scratch::copy(&mut self.unpacker, directory, header.disk_bytes())?;
+        self.unpacker.source().verify()?;
+        Container::open(header, file)
+    }
+}
+
 /// Reads the disk in an image from its start to its end. The data is valid only if [`Reader::finish`] succeeds.
 pub struct Reader {
     disk: Disk,
@@ -68,52 +172,7 @@ impl Reader {
     /// # Errors
     /// `Refused` if the image is empty, ambiguous or unsupported, or is already known to be damaged or truncated.
     pub fn open(input: Input, options: Options) -> Result<Self> {
-        let claim = Claim::new(&options);
-        let mut source = Source::new(input, Hasher::new(options.checksum, options.no_checksum))?;
-        let mut head = Vec::new();
-        (&mut source)
-            .take(SIGNATURE_BYTES as u64)
-            .read_to_end(&mut head)?;
-        check_size(head.len() as u64)?;
-        let packing = claim.packing(Signature::from_head(&head))?;
-        let file = source.window().filter(|_| packing.is_none()).cloned();
-        let unpacked_bytes = source.known_bytes().filter(|_| packing.is_none());
-
-        let mut unpacker = Unpacker::new(head, source, packing)?;
-        let head = unpacker.head().to_vec();
-        let signature = find_signature(&head, file.as_ref())?;
-        let layout = claim.layout(signature, packing)?;
-        let mut warnings = Vec::new();
-        let container = if layout == Layout::Raw {
-            let noun = signature.map(Signature::noun);
-            warnings.extend(noun.map(|noun| format!("looks like {noun}, but is taken as a raw disk")));
-            None
-        } else {
-            let file = || {
-                file.map_or_else(
-                    || copy_container(&mut unpacker, layout, options.scratch_directory),
-                    Ok,
-                )
-            };
-            Some(Container::open(layout, &head, file, &mut warnings)?)
-        };
-
-        let disk_bytes = container.as_ref().map(Container::disk_bytes).or(unpacked_bytes);
-        let mut disk = Disk::new(unpacker, container);
-        let mut reader = Self {
-            partitions: Partitions::read(&mut disk)?,
-            disk,
-            disk_bytes,
-            claim,
-            format: Format::new(layout, packing),
-            force: options.force,
-            has_failed: false,
-            warnings,
-        };
-        if let Some(bytes) = disk_bytes {
-            reader.check_partitions(check_size(bytes)?)?;
-        }
-        Ok(reader)
+        Opening::start(input, options)?.finish()
     }
 
     /// The size of the decoded disk, if it is known beforehand.
@@ -226,17 +285,4 @@ fn find_signature(head: &[u8], file: Option<&Window>) -> Result<Option<Signature
         }
         (signature, _) => Ok(signature),
     }
-}
-
-fn copy_container(unpacker: &mut Unpacker, layout: Layout, directory: Option<PathBuf>) -> Result<Window> {
-    let Some(directory) = directory else {
-        return Err(refused(format!(
-            "is {} in a stream, which needs scratch space; \
-             unpack it and make it raw with `qemu-img convert -O raw`, or use `weft volume import`",
-            layout.noun()
-        )));
-    };
-    let file = scratch::copy(unpacker, &directory)?;
-    unpacker.source().verify()?;
-    Ok(file)
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use schemars::JsonSchema;
 use serde::Serialize;
 use weft_client::{Client, Error, ErrorKind, Result, VolumeOptions};
-use weft_image::{Input, Options, Reader, Summary, Writer};
+use weft_image::{Input, Opening, Options, Reader, Summary, Writer};
 
 use crate::export::{self, Export, Sink};
 use crate::import::{self, BATCH_CHUNKS, Image, Import};
@@ -79,23 +79,27 @@ pub async fn import(
     observer: &impl Observer,
 ) -> Result<Imported> {
     let label = &source.label;
-    // Opening a packed image can take long.
     import::check_name(client, name).await?;
-    let reader = unless_interrupted(
-        observer,
-        read(label, move || Reader::open(source.input, source.options)),
-    )
-    .await?;
-    let block_bytes = source.block_bytes.or(reader.block_bytes()).unwrap_or(512);
+    let start = move || Opening::start(source.input, source.options);
+    let opening = unless_interrupted(observer, read(label, start)).await?;
+    let mut image = Image {
+        label: label.clone(),
+        bytes: opening.disk_bytes(),
+        block_bytes: source.block_bytes.unwrap_or(512),
+        force: true,
+    };
+    // Refuse what the header already shows, because unpacking a container can take hours.
+    let spec = import::volume_spec(name, &image, options)?;
+    client.check_volume_spec(&spec).await?;
+    let reader = unless_interrupted(observer, read(label, move || opening.finish())).await?;
+    let block_bytes = source
+        .block_bytes
+        .or(reader.block_bytes())
+        .unwrap_or(image.block_bytes);
     let mismatch = reader.block_bytes().filter(|found| *found != block_bytes).map(|found| {
         format!("the partition table is for blocks of {found} bytes, so hosts will not find it; import the image without --block-bytes")
     });
-    let image = Image {
-        label: label.clone(),
-        bytes: reader.disk_bytes(),
-        block_bytes,
-        force: true,
-    };
+    image.block_bytes = block_bytes;
     let mut import = Import::begin_with(client, name, image, options, observer).await?;
     let filled = async {
         let summary = unless_interrupted(observer, copy(&mut import, reader, label, observer)).await?;

@@ -53,6 +53,27 @@ pub(crate) async fn check_name(client: &Client, name: &str) -> Result<()> {
     Ok(())
 }
 
+/// Returns the settings of the volume for `image`.
+pub(crate) fn volume_spec(name: &str, image: &Image, options: &VolumeOptions) -> Result<VolumeSpec> {
+    let needed = image
+        .bytes
+        .unwrap_or(0)
+        .max(1)
+        .checked_next_multiple_of(CHUNK_BYTES);
+    let needed = needed.ok_or_else(|| Error::refused(format!("{} is too large", image.label)))?;
+    if let Some(size) = options.size_bytes.filter(|size| *size < needed) {
+        return Err(Error::refused(format!(
+            "--size {} is less than the image's {}",
+            format_bytes(size),
+            format_bytes(needed)
+        )));
+    }
+    let mut spec = VolumeSpec::new(name, needed);
+    spec.block_bytes = image.block_bytes;
+    spec.apply(options);
+    Ok(spec)
+}
+
 fn temporary_name(name: &str) -> String {
     format!("{name:.100}.importing")
 }
@@ -79,22 +100,7 @@ impl<'a> Import<'a> {
         options: &VolumeOptions,
         observer: &impl Observer,
     ) -> Result<Self> {
-        let needed = image
-            .bytes
-            .unwrap_or(0)
-            .max(1)
-            .checked_next_multiple_of(CHUNK_BYTES);
-        let needed = needed.ok_or_else(|| Error::refused(format!("{} is too large", image.label)))?;
-        if let Some(size) = options.size_bytes.filter(|size| *size < needed) {
-            return Err(Error::refused(format!(
-                "--size {} is less than the image's {}",
-                format_bytes(size),
-                format_bytes(needed)
-            )));
-        }
-        let mut spec = VolumeSpec::new(name, needed);
-        spec.block_bytes = image.block_bytes;
-        spec.apply(options);
+        let spec = volume_spec(name, &image, options)?;
         let volume = client
             .begin_filling(&spec, &temporary_name(name), None, |message| {
                 observer.note(message)

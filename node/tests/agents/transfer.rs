@@ -72,12 +72,25 @@ fn an_image_comes_back_as_it_went_in_through_files_and_pipes() {
 
     fs::write(path("disk.qcow2"), b"QFI\xfb\0\0\0\x03").unwrap();
     fs::write(path("empty"), b"").unwrap();
+    // A qcow2 header for 40 TiB, in a gzip stream whose end is missing. So only an early refusal names the size.
+    let mut packed = b"\x1f\x8b\x08\0\0\0\0\0\0\0\0\0\x04\xff\xfbQFI\xfb\0\0\0\x02".to_vec();
+    packed.extend([0, 16, 40 << 40, 1 << 20, 1 << 16].map(u64::to_be_bytes).concat());
+    packed.resize(15 + 1024, 0);
+    let huge = path("huge.qcow2.gz");
+    fs::write(&huge, packed).unwrap();
     for (line, code, text) in [
         (format!("volume export a {copy}"), 1, "--force"),
         (format!("volume export a@t {copy}"), 3, "a@t"),
         (format!("volume export a {}", path("none/x")), 1, "none/x"),
         (format!("volume import {source} a"), 4, "exists"),
         (format!("volume import {source} d --size 8MiB"), 4, "41 MiB"),
+        (
+            format!("volume import {huge} d --size 1GiB"),
+            4,
+            "less than the image's 40 TiB",
+        ),
+        (format!("volume import {huge} d"), 4, "exceeds the maximum size"),
+        (format!("volume import {huge} d --pool absent"), 3, "absent"),
         (format!("volume import {} d", path("none")), 1, "none"),
         (
             format!("volume import {} d", path("disk.qcow2")),

@@ -28,9 +28,8 @@ const SUBCLUSTERS: u64 = 32;
 
 pub(super) struct Header {
     version: u64,
-    disk_bytes: u64,
+    pub(super) disk_bytes: u64,
     cluster_bytes: u64,
-    l1_entries: u64,
     l1_offset: u64,
     has_subclusters: bool,
     uses_zstd: bool,
@@ -74,15 +73,28 @@ impl Header {
         if snapshots != 0 {
             warnings.push("has internal snapshots; only its current contents are imported".to_owned());
         }
-        Ok(Self {
+        let header = Self {
             version,
             disk_bytes: check_size(be64(head, 24))?,
             cluster_bytes: 1 << cluster_bits,
-            l1_entries: be32(head, 36),
             l1_offset: be64(head, 40),
             has_subclusters,
             uses_zstd: compression == 1,
-        })
+        };
+        let l1_entries = be32(head, 36);
+        if l1_entries * 8 < header.l1_bytes()
+            || header.l1_offset == 0
+            || !header.is_cluster_offset(header.l1_offset)
+        {
+            return Err(damaged("the size or location of its L1 table is invalid"));
+        }
+        Tables::check_directory_size(header.l1_bytes())?;
+        Ok(header)
+    }
+
+    /// The length of the L1 entries that map the disk.
+    fn l1_bytes(&self) -> u64 {
+        self.disk_bytes.div_ceil(self.l2_span()) * 8
     }
 
     fn l2_entry_bytes(&self) -> u64 {
@@ -164,12 +176,7 @@ pub(super) struct Qcow2 {
 
 impl Qcow2 {
     pub(super) fn open(header: Header, file: &Window) -> Result<Self> {
-        let entries = header.disk_bytes.div_ceil(header.l2_span());
-        if header.l1_entries < entries || header.l1_offset == 0 || !header.is_cluster_offset(header.l1_offset)
-        {
-            return Err(damaged("the size or location of its L1 table is invalid"));
-        }
-        let tables = Tables::open(file, header.l1_offset, entries * 8)?;
+        let tables = Tables::open(file, header.l1_offset, header.l1_bytes())?;
         Ok(Self { header, tables })
     }
 }

@@ -15,12 +15,17 @@ pub(super) struct Tables {
 }
 
 impl Tables {
-    pub(super) fn open(file: &Window, directory_offset: u64, directory_bytes: u64) -> Result<Self> {
+    pub(super) fn check_directory_size(directory_bytes: u64) -> Result<()> {
         if directory_bytes > DIRECTORY_BYTES_MAX {
             return Err(unsupported(format!(
                 "a first-level table of {directory_bytes} bytes"
             )));
         }
+        Ok(())
+    }
+
+    /// `directory_bytes` must have passed [`Self::check_directory_size`].
+    pub(super) fn open(file: &Window, directory_offset: u64, directory_bytes: u64) -> Result<Self> {
         Ok(Self {
             directory: file.read(directory_offset, directory_bytes)?,
             table: Vec::new(),

@@ -36,7 +36,7 @@ fn sectors(header: &[u8], at: usize) -> u64 {
 
 pub(super) struct Header {
     flags: u64,
-    disk_bytes: u64,
+    pub(super) disk_bytes: u64,
     grain_bytes: u64,
     descriptor_offset: u64,
     descriptor_bytes: u64,
@@ -72,7 +72,7 @@ impl Header {
         if is_unclean {
             warnings.push(UNCLEAN_WARNING.to_owned());
         }
-        Ok(Self {
+        let header = Self {
             flags,
             disk_bytes: check_size(sectors(head, 12))?,
             grain_bytes,
@@ -80,7 +80,19 @@ impl Header {
             descriptor_bytes: sectors(head, 36),
             directory_offset: sectors(head, 56),
             overhead_bytes: sectors(head, 64),
-        })
+        };
+        if header.descriptor_bytes > DESCRIPTOR_BYTES_MAX {
+            return Err(unsupported(format!(
+                "a descriptor of {} bytes",
+                header.descriptor_bytes
+            )));
+        }
+        Tables::check_directory_size(header.directory_bytes())?;
+        Ok(header)
+    }
+
+    fn directory_bytes(&self) -> u64 {
+        self.disk_bytes.div_ceil(self.table_span()) * 4
     }
 
     /// Returns the directory's offset from the last three sectors: a marker, the footer, and the end-of-stream marker.
@@ -160,12 +172,6 @@ pub(super) struct Vmdk {
 
 impl Vmdk {
     pub(super) fn open(mut header: Header, file: &Window) -> Result<Self> {
-        if header.descriptor_bytes > DESCRIPTOR_BYTES_MAX {
-            return Err(unsupported(format!(
-                "a descriptor of {} bytes",
-                header.descriptor_bytes
-            )));
-        }
         check_descriptor(&file.read(header.descriptor_offset, header.descriptor_bytes)?)?;
         if header.directory_offset == DIRECTORY_IN_FOOTER {
             header.directory_offset = header.read_footer(file)?;
@@ -175,8 +181,7 @@ impl Vmdk {
         if header.directory_offset == 0 {
             return Err(damaged("it has no grain directory"));
         }
-        let entries = header.disk_bytes.div_ceil(header.table_span());
-        let tables = Tables::open(file, header.directory_offset, entries * 4)?;
+        let tables = Tables::open(file, header.directory_offset, header.directory_bytes())?;
         Ok(Self { header, tables })
     }
 }

@@ -1,5 +1,9 @@
 //! qcow2 and VMDK.
 
+use std::io::{self, Cursor, Read as _};
+
+use weft_image::{Input, Opening};
+
 use crate::support::*;
 
 #[test]
@@ -98,4 +102,38 @@ fn only_a_streamed_container_needs_scratch_space() {
     assert!(error.to_string().contains("TMPDIR"));
     let _reader = weft_image::Reader::open(stream(&image), scratch(Some(directory.path().into()))).unwrap();
     assert_eq!(directory.path().read_dir().unwrap().count(), 0);
+}
+
+#[test]
+fn a_packed_header_is_checked_before_the_rest_is_unpacked() {
+    // Unpacking the rest would end with "is truncated".
+    let start = |name: &str, at, field: &[u8]| {
+        let mut image = fixture(name);
+        put(&mut image, at, field);
+        let mut packed = gzip(&image);
+        packed.truncate(packed.len() - 4);
+        Opening::start(stream(&packed), named(&format!("{name}.gz")))
+    };
+    let qcow2_disk = [&(1_u64 << 40).to_be_bytes()[..], &[0; 4], &[0xff; 4]].concat();
+    assert_refused(start("small.qcow2", 24, &qcow2_disk), "a first-level table of");
+    assert_refused(start("small.qcow2", 28, &[1]), "L1 table");
+    assert_refused(start("sparse.vmdk", 40, &[1]), "a descriptor of");
+    let vmdk_disk = [1_u64 << 36, 1].map(u64::to_le_bytes).concat();
+    assert_refused(start("sparse.vmdk", 12, &vmdk_disk), "a first-level table of");
+
+    let opening = start("sparse.vmdk", 12, &(1_u64 << 38).to_le_bytes()).unwrap();
+    assert_eq!(opening.disk_bytes(), Some(128 << 40));
+    assert_refused(opening.finish(), "is truncated");
+}
+
+#[test]
+fn the_copy_of_a_container_is_bounded_by_the_size_of_its_disk() {
+    let image = fixture("small.qcow2");
+    let bytes_max = 2 * fixture("small.raw").len() as u64 + (256 << 20);
+    let padded = |bytes| {
+        let padded = Cursor::new(image.clone()).chain(io::repeat(0)).take(bytes);
+        import(Input::Stream(Box::new(padded), None), named("x.qcow2"))
+    };
+    assert!(padded(bytes_max).unwrap().disk() == fixture("small.raw"));
+    assert_refused(padded(u64::MAX), &format!("holds more than {bytes_max} bytes"));
 }
