@@ -3,7 +3,8 @@
 /**
  * @typedef {{reads_per_second: number, writes_per_second: number, read_bytes_per_second: number,
  *   write_bytes_per_second: number, read_latency_micros: number, write_latency_micros: number}} Io
- * @typedef {{code: string, severity: string, message: string, action: string, subjects: string[], count: number}} Check
+ * @typedef {{code: string, severity: string, message: string, action: string, subjects: string[], count: number,
+ *   causes?: string[]}} Check
  * @typedef {{status: string, checks: Check[]}} Health
  * @typedef {{name: string | null, ec: string, usable_bytes: number, stored_bytes: number | null,
  *   outage_bytes: number | null, rebuild_room_bytes: number | null,
@@ -77,6 +78,17 @@ export function explain({ error, hint }) {
   return [error.replace(/(` not found); [a-z ]+: .*/, "$1"), hint].filter(Boolean).join(": ");
 }
 
+/**
+ * Returns the warnings in the values of `Weft-Warning`. The browser has joined the values with commas, which warnings contain
+ * too, and the agent has escaped quotes and all that is not printable ASCII.
+ * @param {string} joined
+ */
+export function parseWarnings(joined) {
+  /** @param {string} escape @param {string | undefined} code @param {string | undefined} quoted */
+  const unescape = (escape, code, quoted) => (code ? String.fromCodePoint(parseInt(code, 16)) : (quoted ?? escape));
+  return joined.split(/, (?=volume |the other site)/).map((warning) => warning.replace(/\\(?:u\{([0-9a-f]+)\}|(["'\\]))/g, unescape));
+}
+
 /** @returns {{id: string, token: string} | null} */
 function session() {
   return JSON.parse(sessionStorage.getItem(SESSION) ?? "null");
@@ -103,6 +115,8 @@ export async function call(method, target, body, token = session()?.token) {
     throw new ApiError("This agent does not reply. The console of any other node shows the same cluster.", 0);
   });
   const result = await response.json().catch(() => null);
+  const warnings = response.headers.get("Weft-Warning");
+  if (warnings) window.dispatchEvent(new CustomEvent("weft-warned", { detail: parseWarnings(warnings) }));
   if (response.ok) return result;
   throw new ApiError(result?.error ? explain(result) : `HTTP status ${response.status}`, response.status);
 }

@@ -1,4 +1,4 @@
-// The verdict: what has failed comes first, and then what it does to volumes.
+// The verdict: each cause with its consequences, and one next step.
 
 import { badge, h, joined, muted, present, prose, span } from "./dom.js";
 import { count } from "./format.js";
@@ -16,16 +16,32 @@ const SUBJECTS = [
   ["pool", /^(pool_|fast_pool_|quarantine_large|rebuild_room_used|no_spare_domain|outage_capacity|writes_wait_for_space)/],
 ];
 
-/** The faults that other checks follow from. */
+/** The faults that come first, even if the cluster names no consequence of them. */
 const CAUSES = /^(no_leader|no_agent|metadata_outdated|node_|drive_|link_fault|data_dir_full|task_failed|key_missing|pool_full|repository_failing)/;
 
 /** More volumes than these are counted. */
 const NAMED_MAX = 3;
 
-/** Checks of one rank keep the cluster's order, which is by severity. @param {Check} check */
-function rank(check) {
-  if (check.severity === "note") return 2;
-  return CAUSES.test(check.code) ? 0 : 1;
+/** The worst first. */
+const SEVERITIES = ["error", "warning", "note"];
+
+/** @typedef {{cause: Check, consequences: Check[], severity: string}} Group */
+
+/** Puts each check under its first cause. A check whose cause is not in the list stands alone. @param {Check[]} checks @returns {Group[]} */
+function grouped(checks) {
+  /** @param {Check} check */
+  const causeOf = (check) => checks.find(({ code, causes }) => code === check.causes?.[0] && !causes?.length);
+  return checks.filter((check) => !causeOf(check)).map((cause) => {
+    const consequences = checks.filter((check) => causeOf(check) === cause);
+    const worst = SEVERITIES.find((severity) => [cause, ...consequences].some((check) => check.severity === severity));
+    return { cause, consequences, severity: worst ?? cause.severity };
+  });
+}
+
+/** @param {Group} group */
+function rank({ cause, consequences, severity }) {
+  if (severity === "note") return 2;
+  return consequences.length > 0 || CAUSES.test(cause.code) ? 0 : 1;
 }
 
 /**
@@ -75,11 +91,20 @@ function statement(check) {
   ]);
 }
 
+/** @param {Group} group */
+function finding({ cause, consequences, severity }) {
+  /** @param {Check} check */
+  const key = (check) => `${check.code} ${check.severity}`;
+  return h("div", { class: "finding", "data-key": key(cause) }, badge(severity, severity), ...statement(cause),
+    ...consequences.map((check) => h("div", { class: "effect", "data-key": key(check) }, ...statement(check))),
+    cause.action && h("span", { class: "muted" }, ...prose(cause.action)));
+}
+
 /** @param {import("./api.js").Health} health @param {import("./dom.js").Child} [summary] */
 export function verdict(health, summary) {
-  const findings = [...health.checks].sort((a, b) => rank(a) - rank(b)).map((check) =>
-    h("div", { class: "finding", "data-key": `${check.code} ${check.severity}` }, badge(check.severity, check.severity), ...statement(check),
-      check.action && h("span", { class: "muted" }, ...prose(check.action))));
+  const groups = grouped(health.checks);
+  groups.sort((a, b) => rank(a) - rank(b) || SEVERITIES.indexOf(a.severity) - SEVERITIES.indexOf(b.severity));
+  const findings = groups.map(finding);
   const title = h("div", { class: "row" }, h("h1", {}, VERDICTS.get(health.status) ?? health.status), summary);
   const isWithheld = health.status !== "ok" && findings.length === 0;
   return h("section", { class: `card verdict ${health.status}`, "data-key": "verdict" }, title, ...findings,

@@ -61,6 +61,8 @@ let place;
 let view = () => [];
 /** What the agents know while there is no leader. @type {import("./api.js").Health | undefined} */
 let leaderless;
+/** The warnings of the user's changes, until the user dismisses them. @type {string[]} */
+let warnings = [];
 
 function draw() {
   const content = present(view()).filter((element) => !leaderless || element.dataset.key !== "verdict");
@@ -83,6 +85,7 @@ async function load(caller, status) {
 
 function showSignIn() {
   view = () => [];
+  showWarnings([]);
   for (const id of ["cluster", "pages", "status", "caller"]) part(id).replaceChildren();
   if (document.querySelector(".sign-in")) return;
   const file = input("file", { type: "file" });
@@ -120,6 +123,14 @@ function showOutage(message) {
   update(part("outage"), [h("span", {}, message)]);
   part("outage").hidden = !message;
   part("page").classList.toggle("stale", Boolean(message));
+}
+
+/** @param {string[]} texts */
+function showWarnings(texts) {
+  warnings = [...new Set(texts)];
+  const lines = warnings.map((text) => paragraph(badge("warning", "warning"), " ", ...prose(text)));
+  update(part("warnings"), [h("h2", {}, "The change was made"), ...lines, button("Dismiss", () => showWarnings([]))]);
+  part("warnings").hidden = warnings.length === 0;
 }
 
 async function refresh() {
@@ -177,5 +188,6 @@ function navigate() {
 
 window.addEventListener("hashchange", navigate);
 window.addEventListener("weft-changed", refresh);
+window.addEventListener("weft-warned", (event) => showWarnings([...warnings, .../** @type {CustomEvent<string[]>} */ (event).detail]));
 document.addEventListener("visibilitychange", refresh);
 navigate();

@@ -249,6 +249,7 @@ def test_300_volumes_are_searched_sorted_and_paged_and_a_failed_node_comes_first
     critical = findings.get_by_role("link", name=re.compile(r"^\d+ critical volumes"))
     expect(critical).to_be_visible()
     expect(findings.first).to_contain_text("nodes that are down: n4")
+    expect(findings.first.locator(".effect").filter(has_text="critical volumes")).to_be_visible()
     expect(page.locator(".verdict")).to_contain_text("300 of 300 volumes serving")
     expect(page.locator(".verdict")).not_to_contain_text("pvc-")
     recent = card(page, "Recent events")
@@ -339,6 +340,37 @@ def test_the_verdict_shortens_uuids_and_keeps_the_text_of_details(cluster, page)
         ["9 degraded: db and 8 more", "#/volumes?state=degraded"],
         ["new: x", ""],
         ["in other words", ""],
+    ]
+
+
+def test_the_verdict_shows_each_cause_once_with_its_consequences_and_one_action(cluster, page):
+    cluster.start(1)
+    page.goto("http://127.0.1.1:8420/")
+    checks = [
+        ("volume_critical", "error", "db", {"causes": ["node_down", "drive_failed"]}),
+        ("drive_failed", "warning", "d1", {}),
+        ("node_down", "warning", "n2", {}),
+        ("volume_degraded", "warning", "logs", {"causes": ["absent", "node_down"]}),
+        ("no_voter_to_spare", "note", "n3", {"causes": ["node_down"]}),
+    ]
+    findings = page.evaluate(
+        """async (checks) => {
+            const { verdict } = await import("/console/health.js");
+            const check = ([code, severity, name, causes]) =>
+                ({ code, severity, message: `${code}: ${name}`, action: `fix ${name}`, subjects: [name], ...causes });
+            const findings = [...verdict({ status: "error", checks: checks.map(check) }).querySelectorAll(".finding")];
+            return findings.map((finding) => [
+                ...[...finding.children].map((part) => part.textContent),
+                [...finding.querySelectorAll(".effect a")].map((link) => link.hash),
+            ]);
+        }""",
+        [list(check) for check in checks],
+    )
+    links = ["#/volumes/db", "#/nodes/n3"]
+    assert findings == [
+        ["error", "node_down: n2", "volume_critical: db", "no_voter_to_spare: n3", "fix n2", links],
+        ["warning", "drive_failed: d1", "fix d1", []],
+        ["warning", "volume_degraded: logs", "fix logs", []],
     ]
 
 
@@ -498,6 +530,17 @@ def test_a_change_that_lowers_protection_needs_consent_to_the_refusal_shown(clus
     confirm(page, "Save")
     closed(page)
     assert cluster.weft("pool", "show", "default")["info"]["shards_per_domain"] == 2
+
+    follow(page, "Volumes")
+    expect(page.get_by_label("Search volumes")).to_be_visible()
+    warnings = page.locator("#warnings")
+    lowered = "volume {} would survive 1 server or 2 drives, instead of"
+    expect(warnings.locator("p")).to_contain_text([lowered.format("first"), lowered.format("second")])
+    screenshot(page, "warnings")
+    warnings.get_by_role("button", name="Dismiss").click()
+    expect(warnings).to_be_hidden()
+    parse = 'async (header) => (await import("/console/api.js")).parseWarnings(header)'
+    assert page.evaluate(parse, r"volume a\'s \u{e9}, or \\u{41}, volume b") == [r"volume a's é, or \u{41}", "volume b"]
 
 
 def test_a_drain_that_lowers_protection_needs_consent(cluster: Cluster, page: Page) -> None:
