@@ -37,7 +37,7 @@ impl WholeMap {
 pub(super) struct Feed {
     versions: MapVersions,
     /// Consecutive: from which version, to which, and the envelope.
-    deltas: VecDeque<(MapVersion, MapVersion, Vec<u8>)>,
+    deltas: VecDeque<(MapVersion, MapVersion, Box<[u8]>)>,
     delta_bytes: usize,
     whole: Option<Arc<WholeMap>>,
 }
@@ -63,7 +63,8 @@ impl Feed {
             return None;
         }
         let delta = MapDelta::new(self.versions.current(), map, changed);
-        let sealed = envelope::seal(Kind::DELTA, &delta);
+        // A copy, because the encoder's buffer is up to twice as large, and mimalloc shrinks such a buffer in place.
+        let sealed = Box::<[u8]>::from(envelope::seal(Kind::DELTA, &delta).as_slice());
         self.delta_bytes += sealed.len();
         self.deltas.push_back((from, map.version, sealed));
         while self.delta_bytes > DELTA_BYTES_MAX
@@ -87,7 +88,7 @@ impl Feed {
             .ok();
         if let Some(index) = next.filter(|_| accepts_deltas && version.0 > 0) {
             let (_, to, sealed) = &self.deltas[index];
-            return Some(Update::Delta(*to, sealed.clone()));
+            return Some(Update::Delta(*to, sealed.to_vec()));
         }
         let whole = self.whole.get_or_insert_with(|| {
             Arc::new(WholeMap {
