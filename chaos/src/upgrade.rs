@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use weft_metadata::MetadataClient;
 use weft_metadata::service::Timing;
 use weft_node::local_cluster::Agents;
@@ -192,15 +192,37 @@ impl<'a> Upgrade<'a> {
         };
         let lagging = self.follower(other)?;
         self.agents.terminate(&[lagging])?;
-        self.propose(
-            self.leader_address()?,
-            &Command::Batch(Vec::new()),
-            Timing::default().snapshot_entries * 2,
-        )?;
+        // The second snapshot purges the voter's position from the log. The third snapshot is then far off.
+        for _ in 0..2 {
+            self.propose_until_snapshot()?;
+        }
         self.start(lagging, other)?;
-        self.agents.wait_until("the snapshot is installed", |agents| {
-            agents.metric(lagging, "weft_raft_snapshots_total", "installed") > Some(0.0)
+        // Compare the files, because an agent that restarts itself resets its counter of installed snapshots.
+        self.agents.wait_until("the snapshot is installed", |_| {
+            let sent = self.agents.leader().ok().and_then(|leader| self.snapshot(leader));
+            sent.is_some() && sent == self.snapshot(lagging)
         })
+    }
+
+    /// Returns the Raft snapshot that an agent has stored.
+    fn snapshot(&self, node: usize) -> Option<Vec<u8>> {
+        let data_dir = &self.agents.list[node].config.data_dir;
+        fs::read(data_dir.join("metadata/snapshots/current.snapshot")).ok()
+    }
+
+    /// Proposes empty commands until the leader has stored a new Raft snapshot.
+    fn propose_until_snapshot(&self) -> anyhow::Result<()> {
+        const BATCH: u64 = 128;
+        let leader = self.agents.leader()?;
+        let address = self.agents.control_addresses().swap_remove(leader);
+        let before = self.snapshot(leader);
+        for _ in 0..4 * Timing::default().snapshot_entries / BATCH {
+            self.propose(address.clone(), &Command::Batch(Vec::new()), BATCH)?;
+            if self.snapshot(leader) != before {
+                return Ok(());
+            }
+        }
+        bail!("the leader {} stores no snapshot", self.name(leader))
     }
 
     /// A mixed cluster keeps the old release's level. Finishing is refused, unless there is no level to raise.
