@@ -74,7 +74,8 @@ struct Args {
     #[arg(long, value_name = "SIZE", requires = "healing", value_parser = parse_data)]
     data: Option<u64>,
     /// Start no agents and inject no faults. Run the load on two scratch volumes of the cluster with these control
-    /// addresses, separated by commas, and delete them at the end.
+    /// addresses, separated by commas, and delete them at the end. The load's hosts have no secrets, so the cluster must
+    /// not require host secrets.
     #[arg(
         long,
         value_name = "HOST:PORT",

@@ -48,6 +48,11 @@ pub struct Settings {
 pub fn run(settings: &Settings) -> anyhow::Result<Report> {
     let began = Instant::now();
     let observer = Observer::new(&settings.addresses, identity()?, QUERY_TIMEOUT)?;
+    ensure!(
+        !observer.map()?.requires_host_secrets,
+        "this cluster requires a secret of every host, and the hosts of weft-chaos have none; rehearse on a cluster without \
+         `weft security set --require-host-secrets on`"
+    );
     // Not from the seed, so that several runs can share a cluster.
     let mut specs = settings
         .load
@@ -141,6 +146,8 @@ fn load_and_check(
     let map = observer.map()?;
     let mut load = Load::new(&settings.load, specs, &map, began)?;
     let mut report = Report::new("existing cluster", settings.load.seed);
+    let note = "authentication of hosts is not tested, because this run's hosts have no secrets";
+    report.notes.push(note.to_owned());
     report.write_mib_per_second = load.fill(|| interrupts.count() > 0)? / MIB as f64;
     load.run();
     let mut monitor = Monitor::new(map, load.now());

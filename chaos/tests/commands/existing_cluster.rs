@@ -1,6 +1,7 @@
 //! `chaos --cluster` against a cluster on loopback, with the test as its operator.
 
 use std::io::{BufRead as _, BufReader, Lines};
+use std::path::Path;
 use std::process::{Child, ChildStderr, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -66,9 +67,7 @@ fn volume_names(agents: &Agents) -> Vec<String> {
         .collect()
 }
 
-#[test]
-fn a_run_reports_the_operators_fault_and_deletes_only_its_own_volumes_when_interrupted() {
-    let directory = tempfile::tempdir().unwrap();
+fn new_agents(directory: &Path) -> Agents {
     let options = Options {
         program: CHAOS.into(),
         keep: false,
@@ -79,7 +78,38 @@ fn a_run_reports_the_operators_fault_and_deletes_only_its_own_volumes_when_inter
         first_address: None,
         namespaces: Vec::new(),
     };
-    let mut agents = Agents::new(directory.path(), options).unwrap();
+    Agents::new(directory, options).unwrap()
+}
+
+#[test]
+fn a_cluster_that_requires_host_secrets_is_refused() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut agents = new_agents(directory.path());
+    agents.set_secure(true);
+    agents.add().unwrap();
+    agents.form(1).unwrap();
+    agents
+        .weft_ok(&["security", "set", "--require-host-secrets", "on"])
+        .unwrap();
+    let template = agents.command(&[]);
+    let credentials = template
+        .get_envs()
+        .filter_map(|(name, value)| Some((name, value?)));
+    let output = Command::new(CHAOS)
+        .args(["--duration", "1s", "--cluster", &agents.control_addresses()[0]])
+        .envs(credentials)
+        .output()
+        .unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{error}");
+    assert!(error.contains("the hosts of weft-chaos have none"), "{error}");
+    assert!(volume_names(&agents).is_empty());
+}
+
+#[test]
+fn a_run_reports_the_operators_fault_and_deletes_only_its_own_volumes_when_interrupted() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut agents = new_agents(directory.path());
     for _ in 0..4 {
         agents.add().unwrap();
     }
@@ -114,6 +144,10 @@ fn a_run_reports_the_operators_fault_and_deletes_only_its_own_volumes_when_inter
     let report: Json = serde_json::from_reader(run.child.stdout.take().unwrap()).unwrap();
     assert!(run.child.wait().unwrap().success(), "{report}");
     assert_eq!(report["data_bytes_verified"], 8 << 20);
+    assert!(
+        report["notes"].to_string().contains("have no secrets"),
+        "{report}"
+    );
     assert!(
         report["distributions"]["failover_ms"]["count"].as_u64() >= Some(1),
         "{report}"
