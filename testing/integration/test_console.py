@@ -356,8 +356,10 @@ def test_the_verdict_shows_each_cause_once_with_its_consequences_and_one_action(
     findings = page.evaluate(
         """async (checks) => {
             const { verdict } = await import("/console/health.js");
-            const check = ([code, severity, name, causes]) =>
-                ({ code, severity, message: `${code}: ${name}`, action: `fix ${name}`, subjects: [name], ...causes });
+            const check = ([code, severity, name, causes]) => ({
+                code, severity, message: `${code}: ${name}`, action: `fix ${name}`, subjects: [name], count: 1,
+                ...causes,
+            });
             const findings = [...verdict({ status: "error", checks: checks.map(check) }).querySelectorAll(".finding")];
             return findings.map((finding) => [
                 ...[...finding.children].map((part) => part.textContent),
