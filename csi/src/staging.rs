@@ -5,7 +5,7 @@ use std::path::Path;
 
 use tonic::Status;
 use weft_host::format::{self, Finding};
-use weft_host::{check, filesystem};
+use weft_host::{check, filesystem, mounts};
 
 use crate::request::{EXAMINED, RECOVER, Result, Usage, failed};
 
@@ -44,7 +44,14 @@ impl Volume<'_> {
             Finding::Content(found) if wanted.is_empty() || found == wanted => return Ok(found),
             Finding::Content(found) => return Err(self.refusal(&format!("holds {found}, not {wanted}"))),
             _ if self.usage.is_read_only => return Err(self.refusal("is read-only, and has no file system")),
-            Finding::Unfinished | Finding::MarkedBlank => false,
+            Finding::MarkedBlank => false,
+            Finding::Unfinished => {
+                let all = std::iter::once(0..mounts::device_bytes(self.device).map_err(failed)?);
+                if let Some(offset) = format::find_later_data(self.device, all).map_err(failed)? {
+                    return Err(self.refusal(&format::later_data_refusal(offset)));
+                }
+                false
+            }
             Finding::Unknown => {
                 self.context.is_examined || format::scan_for_data(self.device).map_err(failed)?
             }

@@ -5,7 +5,9 @@
 //! - The *blank mark* is the first block. The CSI controller writes it to a volume without data, for a node that cannot
 //!   ask the cluster.
 //! - *Format records* lie at fixed offsets from before `mkfs` starts until after it has finished. They are gone before
-//!   the first mount for writing.
+//!   the first mount for writing. Another program may have written to the volume since, so `replay` checks the rest.
+
+mod replay;
 
 use std::fs::File;
 use std::io::Read as _;
@@ -15,6 +17,8 @@ use std::path::Path;
 use anyhow::{Context as _, ensure};
 use rustix::fs::{Mode, OFlags};
 
+#[doc(hidden)]
+pub use self::replay::find_later_data;
 use crate::superblock::{BLOCK_BYTES, Superblock};
 use crate::{filesystem, mounts};
 
@@ -25,7 +29,7 @@ const ZEROES: [u8; BLOCK_BYTES as usize] = [0; BLOCK_BYTES as usize];
 pub enum Finding {
     /// A file system or other content of this type.
     Content(String),
-    /// Its first format was interrupted.
+    /// The first format was interrupted. Data may have been written since.
     Unfinished,
     /// It held no data when it got the blank mark.
     MarkedBlank,
@@ -123,6 +127,16 @@ pub fn scan_for_data(device: &Path) -> anyhow::Result<bool> {
     scan().with_context(|| format!("cannot read {}", device.display()))
 }
 
+/// Explains why an unfinished volume with data at `offset` is not formatted. The text continues "volume NAME".
+#[doc(hidden)]
+#[must_use]
+pub fn later_data_refusal(offset: u64) -> String {
+    format!(
+        "is not formatted again: its first format was interrupted, and byte {offset} begins a block that may hold data \
+         written since; if the volume holds nothing that you need, delete it and create it again"
+    )
+}
+
 /// Returns the size of the smallest volume that takes a file system of the type `kind`.
 #[must_use]
 pub fn bytes_min(kind: &str) -> u64 {
@@ -134,8 +148,8 @@ pub fn bytes_min(kind: &str) -> u64 {
     }
 }
 
-/// Creates a file system on a device that is empty or [`Finding::Unfinished`]. If this is interrupted, the device is
-/// unchanged, unfinished or complete.
+/// Creates a file system on a device that is empty, or holds only an unfinished format. If this is interrupted, the device
+/// is unchanged, unfinished or complete.
 ///
 /// # Errors
 /// The device is too small or in use, or `mkfs` fails.

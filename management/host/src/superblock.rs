@@ -47,6 +47,26 @@ fn be32(data: &[u8], offset: usize) -> u64 {
     u32::from_be_bytes(field(data, offset)).into()
 }
 
+/// The sizes that determine where `mkfs.xfs` writes.
+pub(crate) struct XfsGeometry {
+    pub(crate) bytes: u64,
+    pub(crate) group_bytes: u64,
+    pub(crate) log_bytes: u64,
+    pub(crate) sector_bytes: u16,
+}
+
+/// Parses the first [`BLOCK_BYTES`] of a volume. Returns `None` unless they hold an XFS superblock.
+pub(crate) fn xfs_geometry(block: &[u8]) -> Option<XfsGeometry> {
+    let superblock = Superblock::parse(block).filter(|found| found.kind == "xfs")?;
+    let block_bytes = be32(block, 4);
+    Some(XfsGeometry {
+        bytes: superblock.bytes,
+        group_bytes: be32(block, 84) * block_bytes,
+        log_bytes: be32(block, 96) * block_bytes,
+        sector_bytes: u16::from_be_bytes(field(block, 102)),
+    })
+}
+
 impl Superblock {
     /// Parses the first [`BLOCK_BYTES`] of a volume.
     #[must_use]

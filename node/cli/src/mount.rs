@@ -8,6 +8,7 @@ mod unit;
 mod unmount;
 
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, ensure};
@@ -305,11 +306,14 @@ impl Session {
 
         // Repeating the command updates the addresses and secrets of a persistent mount.
         let place = if args.persistent {
-            Some((resolved(directory)?, args.options.clone()))
+            let former = saved.filter(|_| args.options.is_empty());
+            let options = former.map_or_else(|| args.options.clone(), |saved| saved.options);
+            Some((resolved(directory)?, options))
         } else {
             saved.map(|saved| (saved.directory, saved.options))
         };
-        let is_persistent = place.is_some();
+        let mounted_at = resolved(directory)?;
+        let is_persistent = place.as_ref().is_some_and(|(saved, _)| *saved == mounted_at);
         let stored = place.map_or(Ok(()), |(directory, options)| {
             let state_dir = resolved(&args.connection.state_dir)?;
             persistent::save(
@@ -373,7 +377,13 @@ impl Session {
         let name = &args.name;
         let has_data = match format::examine(device)? {
             Finding::Content(kind) => return Ok(kind),
-            Finding::Unfinished => false,
+            Finding::Unfinished => {
+                let ranges = self.data_ranges(name, device).await?;
+                if let Some(offset) = format::find_later_data(device, ranges)? {
+                    return Err(anyhow!("volume {name} {}", format::later_data_refusal(offset)).into());
+                }
+                false
+            }
             Finding::MarkedBlank => self.has_data(name, device, BLOCK_BYTES).await?,
             Finding::Unknown => self.has_data(name, device, 0).await?,
         };
@@ -389,6 +399,26 @@ impl Session {
             .with_context(|| format!("volume {name} has no file system; create one with --mkfs ext4"))?;
         format::run(device, kind)?;
         Ok(kind.to_owned())
+    }
+
+    /// Returns the ranges of a volume that may hold data. This machine must be the volume's only host.
+    async fn data_ranges(&self, name: &str, device: &Path) -> Result<Vec<Range<u64>>> {
+        if !self.client.map().await?.supports(Feature::Contents) {
+            return Ok(Vec::from_iter(std::iter::once(0..mounts::device_bytes(device)?)));
+        }
+        // The cluster does not know of writes that are still in this machine's page cache.
+        std::fs::File::open(device)
+            .and_then(|file| file.sync_all())
+            .with_context(|| format!("cannot flush {}", device.display()))?;
+        let contents = self.client.contents(name).await?;
+        let mut ranges = Vec::new();
+        let mut next = Some(0);
+        while let Some(offset) = next {
+            let (page, following) = contents.changes(None, offset).await?;
+            ranges.extend(page.iter().map(|range| range.offset..range.offset + range.length));
+            next = following;
+        }
+        Ok(ranges)
     }
 
     /// Whether a volume has data from `offset` on. This machine must be the volume's only host.

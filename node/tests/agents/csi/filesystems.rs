@@ -270,6 +270,46 @@ fn an_interrupted_format_is_repeated_elsewhere_and_a_damaged_file_system_is_kept
 
 #[test]
 #[ignore = "needs root, FUSE and loop devices"]
+fn data_that_is_written_after_an_interrupted_format_is_kept() {
+    let folder = folder();
+    let agents = common::cluster(folder.path(), 3, 1024);
+    let path = failing_mkfs(folder.path());
+    fs::write(folder.path().join("early"), "").unwrap();
+    on_host(async {
+        let failing = Driver::start_with(&agents, folder.path(), "one", |command| {
+            command.env("PATH", &path);
+        });
+        let other = Driver::start(&agents, folder.path(), "two");
+        for kind in KINDS {
+            let usage = capability(kind, Mode::SingleNodeWriter);
+            let mib = other.create(claim(kind, 1, "", &usage)).await.unwrap();
+            let interrupted = failing.attach_and_stage(kind, &usage).await;
+            expect_error(interrupted, Code::Internal, "interrupted");
+            failing.unmount(kind).await;
+            let last = (mib * MIB) as u64 - 4096;
+            write_block(&agents, kind, last, 7).await;
+
+            let reason = format!("byte {last} begins a block that may hold data");
+            let staged = other.attach_and_stage(kind, &usage).await;
+            expect_error(staged, Code::FailedPrecondition, &reason);
+            other.unmount(kind).await;
+            let directory = folder.path().join("mnt");
+            let place = format!(
+                "{kind} {} --attach fuse --state-dir {0}.state",
+                directory.display()
+            );
+            let mount = format!("volume mount {place} --mkfs {kind}");
+            expect_refusal(&agents, &mount, 1, &reason);
+
+            write_block(&agents, kind, last, 0).await;
+            run(&agents, &mount);
+            run(&agents, &format!("volume unmount {place}"));
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs root, FUSE and loop devices"]
 fn a_read_only_restore_has_every_synced_file_on_every_node() {
     let folder = folder();
     let agents = common::cluster(folder.path(), 3, 1024);
