@@ -48,6 +48,8 @@ pub(crate) struct LocalDrive {
     pub(super) is_chosen: Cell<bool>,
     /// Whether the drive is a LUN that this server has reserved, or has found not to support reservations.
     pub(super) is_reserved: Cell<bool>,
+    /// Whether the drive is a LUN without reservations, which another server can label too.
+    pub(super) is_unreservable: Cell<bool>,
     /// Whether a search chose the device, and not the operator.
     pub(super) was_searched: Cell<bool>,
     /// Whether a newer device with the same label may still appear, because the server has just started.
@@ -121,6 +123,7 @@ impl LocalDrive {
             write_mark,
             is_chosen: Cell::new(false),
             is_reserved: Cell::new(false),
+            is_unreservable: Cell::new(false),
             was_searched: Cell::new(false),
             may_be_superseded: Cell::new(false),
             retry: Rc::new(Cell::new(Retry::Never)),
@@ -231,10 +234,17 @@ impl LocalDrive {
     /// Labels the drive for `cluster`, unless it already has that cluster's label. Returns the label.
     ///
     /// # Errors
-    /// As for [`LocalDrive::check`], or the write fails.
+    /// As for [`LocalDrive::check`], or the drive has been labelled since it was opened, or the write fails.
     pub(crate) async fn label(&self, cluster: &Cluster, force: bool) -> anyhow::Result<Label> {
         // An earlier attempt that has timed out may still be writing.
         let _guard = self.label_lock.lock().await;
+        // `force` applies to the contents that were checked, and not to a label that another server has written since.
+        if let Ok(current) = label::read(&self.device()).await
+            && self.uuid() != Some(current.label.drive_uuid)
+        {
+            *self.label.borrow_mut() = Ok(current);
+            return Err(self.labelled_meanwhile());
+        }
         let known = self.label.borrow().clone().ok();
         let found = ensure_label(&self.device(), known, cluster, self.given.label_class(), force)
             .await
@@ -243,6 +253,13 @@ impl LocalDrive {
         *self.label.borrow_mut() = Ok(found);
         self.foreign.set(None);
         Ok(label)
+    }
+
+    pub(super) fn labelled_meanwhile(&self) -> anyhow::Error {
+        anyhow!(
+            "drive {} has just been labelled by another server, or through another path; add it in one place only",
+            self.path.display()
+        )
     }
 
     /// Extends the label over the space that the drive has gained. Returns the end of the chunk area, in MiB.

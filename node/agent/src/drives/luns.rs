@@ -1,13 +1,19 @@
 //! Keeps each iSCSI LUN, and each array, to one server (`docs/design/drives.md`, "iSCSI LUNs").
 
-use anyhow::{Context as _, bail};
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
 use weft_block::drive::Reserved;
+use weft_block::label::{self, LabelError};
 use weft_proto::id::{ClusterId, NodeId};
 use weft_state::ClusterMap;
 use weft_state::map::DriveHome;
 
 use super::claims::describe_home;
 use super::local::{LocalDrive, Retry};
+
+/// The longest time that labelling a LUN without reservations may take, from the first read to the last write. Guessed.
+const LABEL_WINDOW: Duration = Duration::from_secs(3);
 
 /// A server, as the holder of reservations.
 #[derive(Clone, Copy)]
@@ -60,10 +66,13 @@ impl LocalDrive {
                  add --force`",
                 array.target
             ),
-            Reserved::Unsupported => tracing::warn!(
-                drive = %path,
-                "the LUN cannot be reserved; let the array admit only this server to it"
-            ),
+            Reserved::Unsupported => {
+                self.is_unreservable.set(true);
+                tracing::warn!(
+                    drive = %path,
+                    "the LUN cannot be reserved; let the array admit only this server to it"
+                );
+            }
         }
         self.is_reserved.set(true);
         Ok(())
@@ -100,6 +109,35 @@ impl LocalDrive {
         }
         let takes = force && self.may_be_taken(holder.cluster).await;
         self.reserve_lun(holder, takes.then_some(holder.node)).await
+    }
+
+    /// Checks that a LUN without reservations keeps the label that took `elapsed` to check and write.
+    ///
+    /// Every server that has found the LUN without this label finishes its writes within [`LABEL_WINDOW`], or fails here. So
+    /// after that time all servers read the same label, and only its writer goes on (Fischer's mutual exclusion).
+    ///
+    /// # Errors
+    /// Another server has labelled the LUN, the labelling was too slow, or the LUN cannot be read.
+    pub(super) async fn confirm_label(&self, elapsed: Duration) -> anyhow::Result<()> {
+        if !self.is_unreservable.get() {
+            return Ok(());
+        }
+        let path = self.path.display();
+        ensure!(
+            elapsed < LABEL_WINDOW,
+            "drive {path} cannot be reserved, and took {elapsed:.1?} to write its label, so it may have overwritten the label \
+             of another server; make sure that no other server has added this LUN, and try again"
+        );
+        tokio::time::sleep(LABEL_WINDOW).await;
+        let current = label::read(&self.device()).await;
+        match &current {
+            Ok(found) if self.uuid() == Some(found.label.drive_uuid) => Ok(()),
+            Err(error @ LabelError::Io(_)) => Err(error.clone()).with_context(|| format!("drive {path}")),
+            _ => {
+                *self.label.borrow_mut() = current;
+                Err(self.labelled_meanwhile())
+            }
+        }
     }
 
     /// Whether `--force` may take the LUN from another holder. A reserved LUN with data from elsewhere counts as in use.

@@ -123,6 +123,7 @@ impl ControlPlane {
             .data
             .call(async move |state| {
                 let drive = state.drive(&path)?;
+                drive.expect_not_awaited(&map, force)?;
                 let holder = Holder {
                     cluster: cluster.id,
                     node: &node_name,
@@ -494,7 +495,12 @@ pub(super) async fn label_within(
     timeout: Duration,
 ) -> anyhow::Result<Label> {
     let path = drive.path.clone();
-    let label = async move { drive.label(&cluster, force).await };
+    let label = async move {
+        let started = std::time::Instant::now();
+        let label = drive.label(&cluster, force).await?;
+        drive.confirm_label(started.elapsed()).await?;
+        Ok(label)
+    };
     finish_within(timeout, &path, "write its label", label).await
 }
 

@@ -15,12 +15,13 @@ use weft_common::config::{DriveConfig, LimitsConfig};
 use weft_incarnation::fabric::IncarnationIdentity;
 use weft_metadata::service::incoming;
 use weft_metadata::{Config, MetadataClient, MetadataService};
+use weft_proto::band::DriveClass;
 use weft_proto::id::{ClusterId, HostId, NodeId};
 use weft_state::command::{NewDrive, NewNode, Reply};
 use weft_state::map::{Cluster, ClusterMap, DriveHome, DriveState, Settings, member};
 use weft_state::{Command, Level};
 
-use super::local::LocalDrive;
+use super::local::{LocalDrive, ensure_label};
 use super::provisioning::{Candidate, label_within, open_and_check};
 use crate::cluster_keys::ClusterKeys;
 use crate::data::{DataPlane, DataPlaneOptions, DataThreadState, random_reservation_key};
@@ -43,6 +44,7 @@ fn cluster() -> Cluster {
         authentication_key: [2; 32],
         fencing_host_id: HostId([3; 16]),
         fencing_key: 4,
+        absences: Vec::new(),
         generation: 0,
         settings: Settings {
             voters: 1,
@@ -125,6 +127,44 @@ fn a_label_that_is_written_too_late_is_finished_under_the_lock_and_then_found() 
         let written = drive.uuid().expect("the abandoned attempt has labelled it");
         let label = label_within(drive, cluster(), false, TEST_TIMEOUT).await.unwrap();
         assert_eq!(label.drive_uuid, written);
+    });
+}
+
+/// Overwrites the label behind the back of `drive`, as another server does that sees the same LUN.
+async fn label_from_another_server(drive: &LocalDrive) -> weft_block::label::Label {
+    let found = ensure_label(&drive.device(), None, &cluster(), DriveClass::Hdd, true).await;
+    found.unwrap().label
+}
+
+#[test]
+fn force_does_not_overwrite_a_label_written_after_the_check() {
+    let directory = tempfile::tempdir().unwrap();
+    let config = blank_drive(directory.path());
+    run(&LocalRuntime::new().unwrap(), async {
+        let drive = LocalDrive::open(&config, "drive".into()).await.unwrap();
+        let other = label_from_another_server(&drive).await;
+        let error = drive.label(&cluster(), true).await.map(drop).unwrap_err();
+        assert!(error.to_string().contains("by another server"), "{error}");
+        let found = weft_block::label::read(&drive.device()).await.unwrap();
+        assert_eq!(found.label.drive_uuid, other.drive_uuid);
+    });
+}
+
+#[test]
+fn only_the_last_server_to_label_an_unreservable_lun_adds_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let config = blank_drive(directory.path());
+    run(&LocalRuntime::new().unwrap(), async {
+        let drive = LocalDrive::open(&config, "drive".into()).await.unwrap();
+        drive.label(&cluster(), false).await.unwrap();
+        drive.is_unreservable.set(true);
+        let slow = drive.confirm_label(Duration::from_secs(4)).await.unwrap_err();
+        assert!(slow.to_string().contains("took 4.0s"), "{slow}");
+        drive.confirm_label(Duration::ZERO).await.unwrap();
+
+        label_from_another_server(&drive).await;
+        let error = drive.confirm_label(Duration::ZERO).await.unwrap_err();
+        assert!(error.to_string().contains("by another server"), "{error}");
     });
 }
 
