@@ -2,7 +2,7 @@
 //!
 //! Each connection has a [`Ticket`]. The connection counts against its source address ([`unauthenticated`]) until it is a
 //! queue of a subsystem with namespaces and has passed any authentication. From then on it counts against its host NQN
-//! ([`hosts`]). Queues of subsystems that serve other agents drop their tickets, and have no limits.
+//! ([`hosts`]). Queues of subsystems that serve other agents drop their tickets. Only their controllers are limited.
 //!
 //! Connections and controllers beyond a limit are refused or replaced. The target stops reading for a while from a connection
 //! that exceeds its share of [`memory`] or of the thread's time ([`pace`]). The peer sees TCP back-pressure.
@@ -109,6 +109,28 @@ impl Registry {
         for label in Exceeded::LABELS {
             metrics::limit_exceeded(label, 0);
         }
+    }
+
+    /// Checks that an authenticated host has room for another controller. `subsystem` is `None` for discovery.
+    ///
+    /// A forwarding agent connects with its host's NQN, so the host's controllers on all servers add up at the owner.
+    pub(crate) fn admit_controller(
+        &self,
+        hostnqn: &Nqn,
+        subsystem: Option<&Rc<Subsystem>>,
+    ) -> Result<(), Exceeded> {
+        let Some(subsystem) = subsystem.filter(|subsystem| subsystem.serves_agents()) else {
+            return self.admission.check_host(hostnqn, subsystem.map(Rc::as_ref), 0);
+        };
+        let most = self.admission.limits().forwarded_controllers;
+        let mut controllers = self.controllers_of(subsystem);
+        controllers.retain(|controller| controller.association().hostnqn == *hostnqn);
+        if controllers.len() < most {
+            return Ok(());
+        }
+        let exceeded = Exceeded::ForwardedControllers(most);
+        self.admission.note(exceeded, hostnqn);
+        Err(exceeded)
     }
 }
 

@@ -225,7 +225,7 @@ async fn try_connect(
                 return Err(Status::CONNECT_CONTROLLER_BUSY.into());
             }
         }
-        registry.admission.check_host(&hostnqn, subsystem.as_deref(), 0)?;
+        registry.admit_controller(&hostnqn, subsystem.as_ref())?;
         let cntlid = match offered {
             None => registry.free_cntlid(&subnqn)?,
             // IDs are offered in rotation, so all of them have been offered since, and another host was faster.

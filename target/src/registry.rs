@@ -643,7 +643,7 @@ impl Registry {
         self.controllers.borrow().values().cloned().collect()
     }
 
-    fn controllers_of(&self, subsystem: &Rc<Subsystem>) -> Vec<Rc<Controller>> {
+    pub(crate) fn controllers_of(&self, subsystem: &Rc<Subsystem>) -> Vec<Rc<Controller>> {
         let (controllers, nqn) = (self.controllers.borrow(), &subsystem.config.nqn);
         let named = controllers.range((nqn.clone(), 0)..=(nqn.clone(), u16::MAX));
         let named = named.map(|(_, controller)| controller);

@@ -1,14 +1,19 @@
 //! What the agent's own configuration allows in a secure cluster: paths, limits for hosts, and the metrics port.
 
+use std::collections::BTreeSet;
 use std::fs;
+use std::mem::offset_of;
 use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::Path;
 use std::process::{Child, Command};
 
 use serde_json::json;
-use weft_initiator::Controller;
+use weft_initiator::qpair::Payload;
+use weft_initiator::{CloseReason, Controller};
 use weft_node::config::{Config, MetricsSecurity};
 use weft_node::local_cluster::Agents;
+use weft_proto::nvme::command::{Cns, submit};
+use weft_proto::nvme::identify::IdentifyController;
 
 use crate::common::{HOSTNQN, agents, folder, on_host, path_options, run};
 
@@ -136,6 +141,36 @@ fn drives_sockets_and_hosts_stay_within_the_configuration() {
         .unwrap();
     let log = fs::read_to_string(agents.list[0].log_path()).unwrap();
     assert!(log.contains("limits.host_controllers"), "{log}");
+}
+
+/// One host may hold 512 controllers at the owner, which is more than the IDs of a node's slot.
+#[test]
+fn an_owner_has_more_controller_ids_than_one_host_may_take() {
+    let folder = folder();
+    let mut agents = agents(folder.path(), 1, 128);
+    // In an open cluster, the test can connect as forwarding agents do.
+    agents.set_secure(false);
+    agents.form(1).unwrap();
+    run(&agents, "volume create v --size 8MiB --ec 1+0 --no-redundancy");
+    let attached = run(&agents, &format!("volume attach v --host {HOSTNQN}"));
+    let subnqn = attached["subnqn"].as_str().unwrap().parse().unwrap();
+    let owner = weft_client::view::owner_subnqn(&subnqn);
+    on_host(async {
+        // IDs are assigned round robin.
+        let mut cntlids = BTreeSet::new();
+        for _ in 0..520 {
+            let options = path_options(agents.list[0].config.nvme_listen, &owner);
+            let controller = Controller::connect(options).await.unwrap();
+            let identify = submit::identify(Cns::CONTROLLER, 0);
+            let identity = controller
+                .admin("Identify", identify, Payload::In(4096))
+                .await
+                .unwrap();
+            let cntlid = &identity.data[offset_of!(IdentifyController, cntlid)..][..2];
+            assert!(cntlids.insert(cntlid.to_vec()));
+            controller.abandon(CloseReason::Disconnected);
+        }
+    });
 }
 
 /// Killed when it is dropped.

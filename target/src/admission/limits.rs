@@ -24,6 +24,9 @@ pub struct Limits {
     pub host_connections: usize,
     /// Controllers of one host in one subsystem.
     pub host_controllers: usize,
+    /// Controllers of one host in a subsystem that serves agents, through all forwarding servers together.
+    #[doc(hidden)]
+    pub forwarded_controllers: usize,
     /// I/O queues of a host's controller. [`RegistryConfig::io_queues_max`](crate::RegistryConfig) applies too.
     pub host_io_queues: u16,
     /// Data of one host's commands and replies, in bytes. From half of it on, each queue runs one command at a time.
@@ -44,6 +47,8 @@ impl Default for Limits {
         Self {
             host_connections: 16384,
             host_controllers: 32,
+            // Two for each of the 127 servers that can present a volume, and as many again while those are replaced.
+            forwarded_controllers: 512,
             host_io_queues: 256,
             host_bytes: 2 << 30,
             unauthenticated_connections: 16384,
@@ -92,6 +97,10 @@ pub(crate) enum Exceeded {
     HostConnections(usize),
     #[error("the host has {0} controllers for this volume, the most that limits.host_controllers allows")]
     HostControllers(usize),
+    #[error(
+        "the host has {0} controllers at this volume's owner through other servers; disconnect some of its paths"
+    )]
+    ForwardedControllers(usize),
 }
 
 impl Exceeded {
@@ -102,7 +111,7 @@ impl Exceeded {
         match self {
             Self::AddressConnections(_) => 0,
             Self::HostConnections(_) => 1,
-            Self::HostControllers(_) => 2,
+            Self::HostControllers(_) | Self::ForwardedControllers(_) => 2,
         }
     }
 }

@@ -52,8 +52,9 @@ pub(super) use drives::drive_subnqn_for;
 
 /// Controller IDs of each slot of a subsystem. Nodes present the same subsystems, so their ranges must not overlap.
 const CNTLIDS_PER_SLOT: u16 = 512;
-// Controller identifiers from 0xfff0 on are reserved.
-const _: () = assert!(NODES_MAX as u32 * CNTLIDS_PER_SLOT as u32 <= 0xfff0);
+/// Higher controller IDs are reserved.
+const CNTLID_MAX: u16 = 0xffef;
+const _: () = assert!(NODES_MAX as u32 * CNTLIDS_PER_SLOT as u32 - 1 <= CNTLID_MAX as u32);
 
 /// Returns the first and the last controller ID of a slot.
 pub(super) fn cntlids(slot: u16) -> (u16, u16) {
@@ -530,6 +531,8 @@ impl Presenter {
             self.registry.add_namespace(nqn, namespace)?;
             self.registry.set_profile(nqn, NSID, Profile::Volume)?;
         }
+        // Forwarders connect to one owner at a time, so these IDs need not differ from those of other nodes.
+        self.registry.set_cntlids(&owner_subnqn, 1, CNTLID_MAX)?;
         Ok(slot)
     }
 

@@ -179,9 +179,14 @@ fn a_stranger_who_claims_an_nqn_counts_against_its_address_and_not_that_host() {
 }
 
 #[test]
-fn agents_have_no_limits() {
+fn forwarders_are_limited_only_in_the_controllers_of_each_host() {
     run(async {
-        let (target, _) = limited(|limits| (limits.host_connections, limits.host_io_queues) = (2, 1)).await;
+        let (target, _) = limited(|limits| {
+            limits.host_connections = 2;
+            limits.host_io_queues = 1;
+            limits.forwarded_controllers = 2;
+        })
+        .await;
         let owner = SubsystemConfig {
             nqn: nqn("nqn.owner"),
             serial: "1".into(),
@@ -197,7 +202,13 @@ fn agents_have_no_limits() {
         };
         let _before = queues(forwarder, &target, 3).await;
         let _own = GREEDY.connect(target.address).await;
-        queues(forwarder, &target, 3).await;
+        let _after = queues(forwarder, &target, 3).await;
+        assert_eq!(forwarder.queue(target.address, 0, 0xffff).await.1.status, BUSY);
+        let for_another_host = Identity {
+            subnqn: "nqn.owner",
+            ..MODEST
+        };
+        queues(for_another_host, &target, 1).await;
     });
 }
 
