@@ -7,10 +7,11 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use tonic::Status;
-use weft_client::{Client, VolumeChange};
+use weft_client::{Client, ErrorKind, VolumeChange};
 use weft_state::ClusterMap;
 use weft_state::map::Volume;
 use weft_state::model::Operation;
+use weft_state::security::authors::Setting;
 use weft_state::services::Snapshot;
 
 use crate::names;
@@ -57,6 +58,41 @@ async fn discard(client: &Client, map: &ClusterMap, volume: &Volume) -> Result<(
     unless_gone(client.delete_volume(&volume.name, has_snapshots).await)
 }
 
+/// Turns the refusal to undo an administrator's setting into success. Such a setting must not block a deletion for ever.
+fn unless_administrators<T>(
+    volume: &Volume,
+    setting: Setting<'_>,
+    result: weft_client::Result<T>,
+) -> Result<()> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::Refused && volume.is_administrators(setting) => Ok(()),
+        result => unless_gone(result),
+    }
+}
+
+/// Renames a deleted volume that has wanted snapshots, and removes its labels and snapshot schedules.
+async fn keep_for_snapshots(client: &Client, volume: &Volume) -> Result<()> {
+    let name = &volume.name;
+    for (every, _) in volume.services.own_schedules() {
+        let removed = client.set_schedule(name, Duration::from_secs(*every), 0).await;
+        unless_administrators(volume, Setting::Schedule(*every), removed)?;
+    }
+    // Selectors would take this volume for the volume of a later claim with the same name.
+    let mut change = VolumeChange::default();
+    for key in volume.services.labels.keys() {
+        if volume.is_administrators(Setting::Label(key)) {
+            let mut alone = VolumeChange::default();
+            alone.labels.insert(key.clone(), None);
+            let removed = client.change_volume(name, &alone).await;
+            unless_administrators(volume, Setting::Label(key), removed)?;
+        } else {
+            change.labels.insert(key.clone(), None);
+        }
+    }
+    change.name = Some(names::kept(name));
+    unless_gone(client.change_volume(name, &change).await)
+}
+
 pub(crate) async fn delete(client: &Client, id: &str) -> Result<()> {
     let map = client.map().await.map_err(status)?;
     if let Some(volume) = map
@@ -69,16 +105,7 @@ pub(crate) async fn delete(client: &Client, id: &str) -> Result<()> {
             )));
         }
         if has_wanted_snapshots(volume) {
-            for (every, _) in volume.services.own_schedules() {
-                unless_gone(client.set_schedule(id, Duration::from_secs(*every), 0).await)?;
-            }
-            // Selectors would take it for the volume of a later claim with the same name.
-            let mut change = VolumeChange::default();
-            change
-                .labels
-                .extend(volume.services.labels.keys().map(|key| (key.clone(), None)));
-            change.name = Some(names::kept(id));
-            unless_gone(client.change_volume(id, &change).await)?;
+            keep_for_snapshots(client, volume).await?;
         } else {
             discard(client, &map, volume).await?;
         }

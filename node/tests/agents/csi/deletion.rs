@@ -7,6 +7,7 @@ use weft_node::local_cluster::Agents;
 
 use super::{Driver, new_volume};
 use crate::common::{self, folder, on_host, run};
+use crate::security::create_credential;
 
 fn snapshots(agents: &Agents) -> Vec<String> {
     let listed = run(agents, "snapshot list");
@@ -97,6 +98,37 @@ fn automatic_snapshots_go_with_their_claim() {
         agents
             .wait_until("the driver frees it without a call", is_empty)
             .unwrap();
+    });
+}
+
+#[test]
+fn schedules_of_an_administrator_do_not_block_the_deletion_of_a_claim() {
+    let folder = folder();
+    let agents = common::secure_cluster(folder.path(), 3, 512);
+    let credential = create_credential(
+        &agents,
+        "csi",
+        &["--role", "volume-operator", "--pool", "default"],
+    );
+    on_host(async {
+        let driver = Driver::start_with(&agents, folder.path(), "one", |command| {
+            command.env("WEFT_CREDENTIAL", &credential);
+        });
+        driver
+            .controller()
+            .create_volume(new_volume("v", 8, ""))
+            .await
+            .unwrap();
+        run(&agents, "volume set v --label plan=gold,app=shop");
+        run(
+            &agents,
+            "snapshot schedule set --selector plan=gold --every 365d --keep 2",
+        );
+        run(&agents, "snapshot schedule set v --every 366d --keep 2");
+        assert_eq!(driver.snapshot("v", "s").await, Code::Ok);
+        assert_eq!(driver.delete("v").await, Code::Ok);
+        let kept = run(&agents, "volume show v.csi-deleted");
+        assert_eq!(kept["info"]["labels"], json!({ "plan": "gold" }));
     });
 }
 
