@@ -46,7 +46,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "drive {{ $labels.drive }} {{ with $labels.instance }}of {{ . }} is gone{{ else }}is gone, and its data is not rebuilt yet{{ end }}"
+          summary: "drive {{ $labels.drive }} {{ with $labels.instance }}of {{ . }} is gone{{ else }}is gone, and the drive's data is not rebuilt yet{{ end }}"
           runbook: "docs/operating/alerts.md#weftdrivegone"
       - alert: WeftDriveErrors
         expr: "sum by (instance, drive) (increase(weft_block_errors_total[10m])) > 0"
@@ -56,7 +56,7 @@ groups:
           summary: "drive {{ $labels.drive }} of {{ $labels.instance }} failed {{ $value | humanize }} operations"
           runbook: "docs/operating/alerts.md#weftdriveerrors"
       - alert: WeftDriveSlow
-        expr: "histogram_quantile(0.99, sum by (le, instance, drive) (rate(weft_block_operation_seconds_bucket{op=\"write\"}[5m]))) > 0.3"
+        expr: "histogram_quantile(0.99, sum by (le, instance, drive) (rate(weft_block_operation_seconds_bucket{op=\"write\"}[5m]))) > 3 or (histogram_quantile(0.99, sum by (le, instance, drive) (rate(weft_block_operation_seconds_bucket{op=\"write\"}[5m]))) > 0.3 unless on (instance, drive) weft_drive_is_hdd == 1)"
         for: 5m
         labels:
           severity: warning
@@ -93,7 +93,7 @@ groups:
           summary: "{{ $labels.instance }} read {{ $value | humanize }} blocks that did not match their checksum"
           runbook: "docs/operating/alerts.md#weftchecksummismatch"
       - alert: WeftNotRepaired
-        expr: "sum by (instance) (increase(weft_volume_checksum_mismatches_total[1h])) - sum by (instance) (increase(weft_volume_repaired_blocks_total[1h])) > 1"
+        expr: "sum by (instance) (increase(weft_volume_checksum_mismatches_total[1h])) - sum by (instance) (increase(weft_volume_repaired_blocks_total[1h])) - (sum by (instance) (increase(weft_volume_deferred_repairs_total[1h])) or 0 * sum by (instance) (increase(weft_volume_repaired_blocks_total[1h]))) > 1"
         for: 10m
         labels:
           severity: warning
@@ -121,7 +121,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} has lost the lease on {{ $value | humanize }} volumes because their drives do not respond"
+          summary: "{{ $labels.instance }} has lost the lease on {{ $value | humanize }} volumes because the drives do not respond"
           runbook: "docs/operating/alerts.md#weftvolumesilenced"
       - alert: WeftVolumeNotOpen
         expr: "weft_agent_opening_volumes > 0 unless on () (avg(weft_cluster_shut_down) > 0.5)"
@@ -129,7 +129,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} cannot open {{ $value | humanize }} volumes that it owns"
+          summary: "{{ $labels.instance }} owns {{ $value | humanize }} volumes that do not open"
           runbook: "docs/operating/alerts.md#weftvolumenotopen"
       - alert: WeftDriveSuspect
         expr: "weft_volume_suspect_drives > 0 unless on () (avg(weft_cluster_shut_down) > 0.5)"
@@ -183,7 +183,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "the owner of volume {{ $labels.subject }} lacks its key"
+          summary: "the owner of volume {{ $labels.subject }} lacks the cluster key"
           runbook: "docs/operating/alerts.md#weftvolumelocked"
       - alert: WeftBaseUnavailable
         expr: "max by (subject) (weft_health_check{code=\"base_unavailable\"})"
@@ -191,7 +191,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "clone {{ $labels.subject }} cannot read its base"
+          summary: "clone {{ $labels.subject }} cannot read the base volume"
           runbook: "docs/operating/alerts.md#weftbaseunavailable"
       - alert: WeftStoreUnavailable
         expr: "max by (subject) (weft_health_check{code=\"store_unavailable\"})"
@@ -207,7 +207,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "the owner of volume {{ $labels.subject }} cannot run its filters"
+          summary: "the owner of volume {{ $labels.subject }} cannot run the volume's filters"
           runbook: "docs/operating/alerts.md#weftfilterfailed"
       - alert: WeftSecretLost
         expr: "max by (subject) (weft_health_check{code=\"secret_lost\"})"
@@ -253,7 +253,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "the data of volume {{ $labels.subject }} has not been as its settings promise for two hours"
+          summary: "the data of volume {{ $labels.subject }} has had less protection than configured for two hours"
           runbook: "docs/operating/alerts.md#weftprotectiongap"
       - alert: WeftNodeDown
         expr: "max by (subject) (weft_health_check{code=\"node_down\"})"
@@ -319,6 +319,14 @@ groups:
         annotations:
           summary: "guests of the adapter {{ $labels.instance }} cannot reach their volumes"
           runbook: "docs/operating/alerts.md#weftguestwithoutpath"
+      - alert: WeftAdapterDown
+        expr: "max by (subject) (weft_health_check{code=\"adapter_down\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "adapter {{ $labels.subject }} does not reply at its management address"
+          runbook: "docs/operating/alerts.md#weftadapterdown"
       - alert: WeftDriveLeftOver
         expr: "max by (subject) (weft_health_check{code=~\"drive_out|drive_draining|drive_drained\"})"
         for: 1d
@@ -349,15 +357,15 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "the cluster loses its leader if one more voter fails"
+          summary: "the cluster loses the Raft leader if one more voter fails"
           runbook: "docs/operating/alerts.md#weftnovotertospare"
       - alert: WeftTooFewVoters
-        expr: "max by (subject) (weft_health_check{code=\"too_few_voters\", severity=\"warning\"})"
+        expr: "max by (code, subject) (weft_health_check{code=~\"too_few_voters|no_tiebreaker\", severity=\"warning\"})"
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "the cluster has {{ $labels.subject }} configured voters"
+          summary: "{{ if eq $labels.code \"no_tiebreaker\" }}the cluster of two servers has no third voter{{ else }}the cluster has {{ $labels.subject }} configured voters{{ end }}"
           runbook: "docs/operating/alerts.md#wefttoofewvoters"
       - alert: WeftTaskFailed
         expr: "weft_task_failures > 0"
@@ -469,7 +477,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "anybody who reaches node {{ $labels.subject }} can read and delete all data"
+          summary: "any client that reaches node {{ $labels.subject }} can read and delete all data"
           runbook: "docs/operating/alerts.md#weftclusteropen"
       - alert: WeftKeyMissing
         expr: "max by (subject) (weft_health_check{code=\"key_missing\"})"
@@ -480,7 +488,7 @@ groups:
           summary: "node {{ $labels.subject }} lacks a cluster key"
           runbook: "docs/operating/alerts.md#weftkeymissing"
       - alert: WeftSharedOvercommitted
-        expr: "max by (subject) (weft_health_check{code=\"shared_overcommitted\"})"
+        expr: "max by (subject) (weft_health_check{code=\"shared_overcommitted\", severity=\"warning\"})"
         for: 5m
         labels:
           severity: warning
@@ -488,7 +496,7 @@ groups:
           summary: "pool {{ $labels.subject }} has no room for overwrites of its shared blocks"
           runbook: "docs/operating/alerts.md#weftsharedovercommitted"
       - alert: WeftDedupStalled
-        expr: "max by (subject) (weft_health_check{code=\"dedup_stalled\"})"
+        expr: "max by (subject) (weft_health_check{code=\"dedup_stalled\", severity=\"warning\"})"
         for: 5m
         labels:
           severity: warning
@@ -548,7 +556,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "volume {{ $labels.subject }} was recovered, and its scrub has not finished"
+          summary: "volume {{ $labels.subject }} was recovered, and the scrub has not finished"
           runbook: "docs/operating/alerts.md#weftvolumeunverified"
       - alert: WeftScrubOverdue
         expr: "max by (subject) (weft_health_check{code=\"scrub_overdue\"})"
@@ -588,7 +596,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "the cluster does not heal itself, because its upgrade is not finished"
+          summary: "the cluster does not heal itself, because the upgrade is not finished"
           runbook: "docs/operating/alerts.md#wefthealingoff"
       - alert: WeftNoRoomForFailure
         expr: "max by (subject) (weft_health_check{code=~\"rebuild_room_used|outage_capacity\", severity=\"warning\"})"

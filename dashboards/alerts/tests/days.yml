@@ -97,7 +97,7 @@ tests:
         eval_time: 24h
         exp_alerts:
           - exp_labels: { severity: warning }
-            exp_annotations: { summary: "the cluster does not heal itself, because its upgrade is not finished", runbook: "docs/operating/alerts.md#wefthealingoff" }
+            exp_annotations: { summary: "the cluster does not heal itself, because the upgrade is not finished", runbook: "docs/operating/alerts.md#wefthealingoff" }
       - { alertname: WeftHealingOff, eval_time: 27h, exp_alerts: [] }
 
   # The gap of `lasting` outlives a change of leader. Weft closes the gap of `flattened`, and an operator declines two copies.
@@ -115,7 +115,7 @@ tests:
         eval_time: 3h
         exp_alerts:
           - exp_labels: { subject: lasting, severity: warning }
-            exp_annotations: { summary: "the data of volume lasting has not been as its settings promise for two hours", runbook: "docs/operating/alerts.md#weftprotectiongap" }
+            exp_annotations: { summary: "the data of volume lasting has had less protection than configured for two hours", runbook: "docs/operating/alerts.md#weftprotectiongap" }
       - { alertname: WeftProtectionGap, eval_time: 4h, exp_alerts: [] }
 
   # All servers are off for 25 hours. Then one server returns, and waits for a day without a leader.

@@ -90,12 +90,12 @@ tests:
           - exp_labels: { instance: a, drive: "/dev/sdb", severity: critical }
             exp_annotations: { summary: "drive /dev/sdb of a is gone", runbook: "docs/operating/alerts.md#weftdrivegone" }
           - exp_labels: { drive: n1-d0, severity: critical }
-            exp_annotations: { summary: "drive n1-d0 is gone, and its data is not rebuilt yet", runbook: "docs/operating/alerts.md#weftdrivegone" }
+            exp_annotations: { summary: "drive n1-d0 is gone, and the drive's data is not rebuilt yet", runbook: "docs/operating/alerts.md#weftdrivegone" }
       - alertname: WeftDriveGone
         eval_time: 7m
         exp_alerts:
           - exp_labels: { drive: n1-d0, severity: critical }
-            exp_annotations: { summary: "drive n1-d0 is gone, and its data is not rebuilt yet", runbook: "docs/operating/alerts.md#weftdrivegone" }
+            exp_annotations: { summary: "drive n1-d0 is gone, and the drive's data is not rebuilt yet", runbook: "docs/operating/alerts.md#weftdrivegone" }
       - { alertname: WeftDriveGone, eval_time: 12m, exp_alerts: [] }
 
   - interval: 1m
@@ -174,6 +174,10 @@ tests:
       - { series: 'weft_volume_repaired_blocks_total{instance="a"}', values: '0x60 1x30' }
       - { series: 'weft_volume_checksum_mismatches_total{instance="b"}', values: '0x60 5x30' }
       - { series: 'weft_volume_repaired_blocks_total{instance="b"}', values: '0x60 5x30' }
+      # A handover has met damage, and has left the repair to a later read.
+      - { series: 'weft_volume_checksum_mismatches_total{instance="c"}', values: '0x60 5x30' }
+      - { series: 'weft_volume_repaired_blocks_total{instance="c"}', values: '0x60 1x30' }
+      - { series: 'weft_volume_deferred_repairs_total{instance="c"}', values: '0x60 4x30' }
     alert_rule_test:
       - { alertname: WeftNotRepaired, eval_time: 65m, exp_alerts: [] }
       - alertname: WeftNotRepaired
@@ -223,7 +227,7 @@ tests:
         eval_time: 2m
         exp_alerts:
           - exp_labels: { instance: a, severity: critical }
-            exp_annotations: { summary: "a has lost the lease on 2 volumes because their drives do not respond", runbook: "docs/operating/alerts.md#weftvolumesilenced" }
+            exp_annotations: { summary: "a has lost the lease on 2 volumes because the drives do not respond", runbook: "docs/operating/alerts.md#weftvolumesilenced" }
 
   - interval: 1m
     input_series:
@@ -234,7 +238,7 @@ tests:
         eval_time: 2m
         exp_alerts:
           - exp_labels: { instance: a, severity: critical }
-            exp_annotations: { summary: "a cannot open 2 volumes that it owns", runbook: "docs/operating/alerts.md#weftvolumenotopen" }
+            exp_annotations: { summary: "a owns 2 volumes that do not open", runbook: "docs/operating/alerts.md#weftvolumenotopen" }
 
   - interval: 1m
     input_series:
@@ -441,7 +445,7 @@ tests:
         eval_time: 6m
         exp_alerts:
           - exp_labels: { severity: critical }
-            exp_annotations: { summary: "the cluster loses its leader if one more voter fails", runbook: "docs/operating/alerts.md#weftnovotertospare" }
+            exp_annotations: { summary: "the cluster loses the Raft leader if one more voter fails", runbook: "docs/operating/alerts.md#weftnovotertospare" }
 
   # A note raises no alert.
   - interval: 1m
@@ -453,7 +457,7 @@ tests:
       - alertname: WeftTooFewVoters
         eval_time: 11m
         exp_alerts:
-          - exp_labels: { subject: "1 of 3", severity: warning }
+          - exp_labels: { code: too_few_voters, subject: "1 of 3", severity: warning }
             exp_annotations: { summary: "the cluster has 1 of 3 configured voters", runbook: "docs/operating/alerts.md#wefttoofewvoters" }
 
   - interval: 1m
@@ -511,7 +515,7 @@ tests:
         eval_time: 61m
         exp_alerts:
           - exp_labels: { subject: v1, severity: warning }
-            exp_annotations: { summary: "volume v1 was recovered, and its scrub has not finished", runbook: "docs/operating/alerts.md#weftvolumeunverified" }
+            exp_annotations: { summary: "volume v1 was recovered, and the scrub has not finished", runbook: "docs/operating/alerts.md#weftvolumeunverified" }
 
   - interval: 1m
     input_series:

@@ -12,7 +12,7 @@ tests:
         eval_time: 65m
         exp_alerts:
           - exp_labels: { subject: s, severity: warning }
-            exp_annotations: { summary: "anybody who reaches node s can read and delete all data", runbook: "docs/operating/alerts.md#weftclusteropen" }
+            exp_annotations: { summary: "any client that reaches node s can read and delete all data", runbook: "docs/operating/alerts.md#weftclusteropen" }
 
   - interval: 1m
     input_series:

@@ -14,7 +14,7 @@ tests:
         eval_time: 7m
         exp_alerts:
           - exp_labels: { subject: s, severity: critical }
-            exp_annotations: { summary: "the owner of volume s lacks its key", runbook: "docs/operating/alerts.md#weftvolumelocked" }
+            exp_annotations: { summary: "the owner of volume s lacks the cluster key", runbook: "docs/operating/alerts.md#weftvolumelocked" }
       - { alertname: WeftVolumeLocked, eval_time: 20m, exp_alerts: [] }
 
   - interval: 1m
@@ -26,7 +26,7 @@ tests:
         eval_time: 7m
         exp_alerts:
           - exp_labels: { subject: s, severity: critical }
-            exp_annotations: { summary: "clone s cannot read its base", runbook: "docs/operating/alerts.md#weftbaseunavailable" }
+            exp_annotations: { summary: "clone s cannot read the base volume", runbook: "docs/operating/alerts.md#weftbaseunavailable" }
       - { alertname: WeftBaseUnavailable, eval_time: 20m, exp_alerts: [] }
 
   - interval: 1m
@@ -156,6 +156,7 @@ tests:
   - interval: 1m
     input_series:
       - { series: 'weft_health_check{instance="a", code="shared_overcommitted", severity="warning", subject="s"}', values: '1x8 stale' }
+      - { series: 'weft_health_check{instance="a", code="shared_overcommitted", severity="note", subject="other"}', values: '1x20' }
     alert_rule_test:
       - { alertname: WeftSharedOvercommitted, eval_time: 0m, exp_alerts: [] }
       - alertname: WeftSharedOvercommitted
@@ -168,6 +169,7 @@ tests:
   - interval: 1m
     input_series:
       - { series: 'weft_health_check{instance="a", code="dedup_stalled", severity="warning", subject="s"}', values: '1x8 stale' }
+      - { series: 'weft_health_check{instance="a", code="dedup_stalled", severity="note", subject="other"}', values: '1x20' }
     alert_rule_test:
       - { alertname: WeftDedupStalled, eval_time: 0m, exp_alerts: [] }
       - alertname: WeftDedupStalled
@@ -198,7 +200,7 @@ tests:
         eval_time: 7m
         exp_alerts:
           - exp_labels: { subject: s, severity: critical }
-            exp_annotations: { summary: "the owner of volume s cannot run its filters", runbook: "docs/operating/alerts.md#weftfilterfailed" }
+            exp_annotations: { summary: "the owner of volume s cannot run the volume's filters", runbook: "docs/operating/alerts.md#weftfilterfailed" }
       - { alertname: WeftFilterFailed, eval_time: 20m, exp_alerts: [] }
 
   - interval: 1m

@@ -124,12 +124,12 @@ tests:
         eval_time: 12m
         exp_alerts:
           - exp_labels: { instance: a, severity: critical }
-            exp_annotations: { summary: "a has lost the lease on 1 volumes because their drives do not respond", runbook: "docs/operating/alerts.md#weftvolumesilenced" }
+            exp_annotations: { summary: "a has lost the lease on 1 volumes because the drives do not respond", runbook: "docs/operating/alerts.md#weftvolumesilenced" }
       - alertname: WeftVolumeNotOpen
         eval_time: 12m
         exp_alerts:
           - exp_labels: { instance: a, severity: critical }
-            exp_annotations: { summary: "a cannot open 1 volumes that it owns", runbook: "docs/operating/alerts.md#weftvolumenotopen" }
+            exp_annotations: { summary: "a owns 1 volumes that do not open", runbook: "docs/operating/alerts.md#weftvolumenotopen" }
       - alertname: WeftDriveSuspect
         eval_time: 12m
         exp_alerts:

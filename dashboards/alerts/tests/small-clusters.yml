@@ -100,3 +100,13 @@ tests:
         exp_alerts:
           - exp_labels: { subject: x, severity: warning }
             exp_annotations: { summary: "node x keeps failing", runbook: "docs/operating/alerts.md#weftnodeflapping" }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="no_tiebreaker", severity="warning", subject="x"}', values: '1x12' }
+    alert_rule_test:
+      - alertname: WeftTooFewVoters
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: { code: no_tiebreaker, subject: x, severity: warning }
+            exp_annotations: { summary: "the cluster of two servers has no third voter", runbook: "docs/operating/alerts.md#wefttoofewvoters" }

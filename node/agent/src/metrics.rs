@@ -87,6 +87,7 @@ pub fn list() -> Vec<Metric> {
         crate::data::network::METRICS,
         weft_common::metrics::METRICS,
         crate::drives::daily_writes::METRICS,
+        crate::drives::upkeep::METRICS,
         crate::drives::smart::METRICS,
         health::METRICS,
         METRICS,

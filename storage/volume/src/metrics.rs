@@ -35,6 +35,9 @@ weft_proto::metrics! {
         "Blocks read from a drive that did not match their checksum, confirmed by a second read.";
     REPAIRED = "weft_volume_repaired_blocks_total", Counter, "blocks", [],
         "Blocks that were rewritten after a read had met a checksum mismatch or a medium error.";
+    pub(crate) REPAIRS_DEFERRED = "weft_volume_deferred_repairs_total", Counter, "blocks", [],
+        "Checksum mismatches whose repair was left to a later read, merge or scrub, because the volume was opening or \
+         closing, or the block's part of the page map was still being written.";
     RECONSTRUCTED = "weft_volume_reconstructed_blocks_total", Counter, "blocks", [],
         "Blocks that were reconstructed from the other shards of their stripe.";
     REBUILT = "weft_volume_rebuilt_bytes_total", Counter, "bytes", [],
@@ -147,6 +150,7 @@ pub(crate) struct Counters {
     pub(crate) suspects: Gauge,
     pub(crate) mismatches: Tally,
     pub(crate) repaired: Tally,
+    pub(crate) repairs_deferred: Tally,
     pub(crate) reconstructed: Tally,
     pub(crate) rebuilt: Tally,
     pub(crate) scrubbed: Tally,
@@ -205,6 +209,7 @@ impl Default for Counters {
             suspects: gauge!(SUSPECT_DRIVES),
             mismatches: tally(MISMATCHES),
             repaired: tally(REPAIRED),
+            repairs_deferred: tally(REPAIRS_DEFERRED),
             reconstructed: tally(RECONSTRUCTED),
             rebuilt: tally(REBUILT),
             scrubbed: tally(SCRUBBED),

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use weft_block::label::Overwrite;
 use weft_incarnation::write_marks::{self, WriteMarks};
+use weft_proto::band::DriveClass;
 use weft_proto::id::DriveId;
 use weft_security::unix_now;
 use weft_state::Feature;
@@ -16,6 +17,11 @@ use super::growth::GrowthRetry;
 use super::lifecycle::LocalDrives;
 use super::local::LocalDrive;
 use super::records::DriveRecords;
+
+weft_proto::metrics! {
+    IS_HDD = "weft_drive_is_hdd", Gauge, "", ["drive"],
+        "1 if a local drive has the class `hdd`, otherwise 0.";
+}
 
 /// Interval between two checks of a local drive's size.
 const LOCAL_INTERVAL: Duration = Duration::from_secs(2);
@@ -98,6 +104,10 @@ async fn update_media(
     let Some(recorded) = map.drives.get(&id).map(Drive::media) else {
         return;
     };
+    if let Some(local) = local.upgrade() {
+        metrics::gauge!(IS_HDD, "drive" => local.name.clone())
+            .set(u8::from(recorded.class == DriveClass::Hdd));
+    }
     let media = local.upgrade().map_or(recorded, |local| {
         local.given.for_known_drive(recorded, local.drive.stated().unit)
     });

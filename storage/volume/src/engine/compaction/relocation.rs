@@ -235,9 +235,10 @@ pub(super) async fn relocate_windows(
 /// it.
 ///
 /// If the damage `is_counted` as a mismatch, the block also counts as repaired when a scrub, another read or a host has
-/// replaced it first: `WeftNotRepaired` compares the two counters.
+/// replaced it first. `WeftNotRepaired` fires for the mismatches that count as neither repaired nor deferred.
 pub(crate) fn repair(core: &Rc<Core>, lba: Lba, entry: MapEntry, data: Bytes, is_counted: bool) {
     if core.state() != State::Serving {
+        core.counters.repairs_deferred.add(is_counted.into());
         return;
     }
     core.spawn_with(|core| async move {
@@ -246,6 +247,9 @@ pub(crate) fn repair(core: &Rc<Core>, lba: Lba, entry: MapEntry, data: Bytes, is
             Ok(none_pending) => none_pending,
             Err(error) => {
                 tracing::warn!(volume = %core.volume, %lba, %error, "damaged block not rewritten; the next read retries the repair");
+                if core.state() != State::Serving {
+                    core.counters.repairs_deferred.add(is_counted.into());
+                }
                 return;
             }
         };
@@ -258,6 +262,8 @@ pub(crate) fn repair(core: &Rc<Core>, lba: Lba, entry: MapEntry, data: Bytes, is
         };
         if is_repaired {
             core.counters.repaired.add(1);
+        } else if !none_pending || core.state() != State::Serving {
+            core.counters.repairs_deferred.add(is_counted.into());
         }
     });
 }

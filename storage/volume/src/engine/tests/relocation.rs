@@ -124,3 +124,20 @@ fn damage_that_only_a_relocation_meets_is_reported() {
         fixture.check_all();
     }
 }
+
+#[test]
+fn a_mismatch_during_a_handover_counts_as_deferred() {
+    let mut fixture = Fixture::new(6, 128, Geometry { k: 4, m: 2 }, 32 * MIB);
+    fixture.write(0, &[7]).unwrap();
+    let entry = fixture.entry_of(0);
+    let (drive, block) = gather::location(&fixture, 0);
+    fixture.world.drive(drive).flip_bit(block, 77);
+    let core = Rc::clone(&fixture.engine.0);
+    core.start_quiescing();
+    let read = async move { crate::engine::read::read_entry(&core, Lba(0), entry).await };
+    fixture.run(read).unwrap();
+    let counters = &fixture.engine.0.counters;
+    assert_eq!(counters.mismatches.get(), 1);
+    assert_eq!(counters.repaired.get(), 0);
+    assert_eq!(counters.repairs_deferred.get(), 1);
+}
