@@ -39,6 +39,9 @@ mod raft;
 #[cfg(not(fuzzing))]
 pub mod service;
 mod store;
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+pub mod testing;
 #[cfg(not(fuzzing))]
 pub mod transport;
 mod wire;

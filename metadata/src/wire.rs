@@ -89,6 +89,28 @@ pub(crate) enum Query {
     AdapterSecrets(VolumeId),
 }
 
+impl Query {
+    /// Returns the answer from `state`. The caller provides the two answers that need more than the state.
+    pub(crate) fn answer(
+        self,
+        state: &ClusterState,
+        status: impl FnOnce() -> Status,
+        health: impl FnOnce() -> ClusterHealth,
+    ) -> Answer {
+        match self {
+            Self::Map => Answer::Map(Box::new(state.map.clone())),
+            Self::EpochGrant(volume, page) => Answer::EpochGrant(state.epoch_grant(volume, page)),
+            Self::Bands(volume, page) => Answer::Bands(state.bands(volume, page)),
+            Self::Quarantined(writer) => Answer::Quarantined(state.quarantined(writer)),
+            Self::Events { after, limit } => Answer::Events(state.history.list(after, limit as usize)),
+            Self::HostSecrets => Answer::HostSecrets(state.secrets.clone()),
+            Self::AdapterSecrets(volume) => Answer::HostSecrets(state.adapter_secrets(volume)),
+            Self::Status => Answer::Status(Box::new(status())),
+            Self::Health => Answer::Health(Box::new(health())),
+        }
+    }
+}
+
 /// A variation of a query. It travels beside the query, so that a leader of an older release ignores it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum QueryOption {

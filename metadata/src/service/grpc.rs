@@ -338,24 +338,8 @@ impl ClientService {
     }
 
     fn answer(&self, query: Query) -> Answer {
-        let shared = &self.shared;
-        match query {
-            Query::Map => Answer::Map(Box::new(shared.read(|state| state.map.clone()))),
-            Query::EpochGrant(volume, page) => {
-                Answer::EpochGrant(shared.read(|state| state.epoch_grant(volume, page)))
-            }
-            Query::Bands(volume, page) => Answer::Bands(shared.read(|state| state.bands(volume, page))),
-            Query::Quarantined(writer) => Answer::Quarantined(shared.read(|state| state.quarantined(writer))),
-            Query::Events { after, limit } => {
-                Answer::Events(shared.read(|state| state.history.list(after, limit as usize)))
-            }
-            Query::HostSecrets => Answer::HostSecrets(shared.read(|state| state.secrets.clone())),
-            Query::AdapterSecrets(volume) => {
-                Answer::HostSecrets(shared.read(|state| state.adapter_secrets(volume)))
-            }
-            Query::Status => Answer::Status(Box::new(shared.read(|state| self.status(state)))),
-            Query::Health => Answer::Health(Box::new(self.monitor.assess())),
-        }
+        self.shared
+            .read(|state| query.answer(state, || self.status(state), || self.monitor.assess_state(state)))
     }
 
     fn status(&self, state: &ClusterState) -> Status {

@@ -7,6 +7,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics};
 use tokio::time::Instant;
 use weft_security::unix_now;
+use weft_state::ClusterState;
 use weft_state::health::{ClusterHealth, assess};
 
 use super::RaftGroup;
@@ -53,10 +54,13 @@ impl Monitor {
 
     /// The caller has checked that this member leads.
     pub(super) fn assess(&self) -> ClusterHealth {
-        self.shared.read(|state| {
-            let reports = self.reports.current(Instant::now(), &state.map);
-            assess(state, &reports, &self.raft_view(&state.map), unix_now())
-        })
+        self.shared.read(|state| self.assess_state(state))
+    }
+
+    /// Like [`Self::assess`], for a caller that is reading the state.
+    pub(super) fn assess_state(&self, state: &ClusterState) -> ClusterHealth {
+        let reports = self.reports.current(Instant::now(), &state.map);
+        assess(state, &reports, &self.raft_view(&state.map), unix_now())
     }
 }
 

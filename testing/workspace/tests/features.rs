@@ -66,6 +66,7 @@ fn the_package_has_no_hooks_for_tests() {
     for (name, feature) in [
         ("tokio", "test-util"),
         ("weft-block", "testing"),
+        ("weft-metadata", "testing"),
         ("weft-node", "testing"),
         ("weft-proto", "deliberate-bugs"),
         ("weft-rdma", "testing"),
