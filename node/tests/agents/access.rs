@@ -3,8 +3,10 @@
 use serde_json::{Value, json};
 use weft_initiator::{ConnectError, Controller};
 use weft_node::local_cluster::{Adapter, Agents};
+use weft_state::health::Code;
 
 use crate::adapter::{usable_paths, with_guest};
+use crate::advice::Advice;
 use crate::common::{
     HOSTNQN, binary, cluster, expect_refusal, folder, on_host, path_options, run, secure_cluster,
 };
@@ -75,8 +77,11 @@ fn running_attachments_get_secrets_and_tls_and_then_all_hosts_need_a_secret() {
     with_guest(&socket, |goes_on| {
         goes_on(&agents, "the guest runs");
         run(&agents, "security enable");
-        let action = check(&agents, "adapter_without_secret").unwrap()["action"].clone();
-        assert_eq!(action, "run `weft adapter secure` on the server of adapter a");
+        let advice = Advice::of(Code::AdapterWithoutSecret, &agents);
+        assert_eq!(
+            advice.check.action,
+            "run `weft adapter secure` on the server of adapter a"
+        );
         expect_refusal(
             &agents,
             "security set --require-host-secrets on",
@@ -84,7 +89,9 @@ fn running_attachments_get_secrets_and_tls_and_then_all_hosts_need_a_secret() {
             "would be locked out",
         );
 
-        let secured = run(&agents, &format!("{secure} --no-tls"));
+        let values = format!("--adapter-socket {} --no-tls", adapter.path("control"));
+        let secured = advice.run(&agents, "adapter secure", &values);
+        advice.expect_gone(&agents);
         assert_eq!(secured[0]["secrets"], json!(["host", "controller"]));
         assert_eq!(attachment(&agents)["encrypted"], false);
         assert_eq!(
@@ -98,6 +105,12 @@ fn running_attachments_get_secrets_and_tls_and_then_all_hosts_need_a_secret() {
     });
     assert_eq!(check(&agents, "adapter_without_secret"), None);
     wait_for_denial(&agents, "v", &host, "connected without TLS");
+
+    run(&agents, "volume attach v --host nqn.2014-08.org.example:other");
+    let advice = Advice::of(Code::HostWithoutSecret, &agents);
+    advice.run(&agents, "host secret generate", "");
+    advice.expect_gone(&agents);
+    run(&agents, "volume detach v --host nqn.2014-08.org.example:other");
 
     run(&agents, &format!("volume attach v --host {HOSTNQN}"));
     assert_eq!(

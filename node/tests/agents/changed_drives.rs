@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
+use weft_state::health::Code;
 
+use crate::advice::Advice;
 use crate::common::{self, cluster, connect_by, expect_chunk, folder, on_host, volume_with, write_chunk};
 
 const MIB: u64 = 1 << 20;
@@ -297,11 +299,13 @@ fn a_restored_drive_loses_nothing_when_the_owner_has_crashed_too_and_is_repaired
     [0, 1].into_iter().for_each(|node| agents.kill(node).unwrap());
     fs::rename(&image, &second).unwrap();
     agents.start(1).unwrap();
-    wait_for_health(&agents, "drive_outdated");
+    let outdated = Advice::of(Code::DriveOutdated, &agents);
     wait_for_health(&agents, "volume_unavailable");
+    outdated.run(&agents, "scrub status", "");
 
     agents.start(0).unwrap();
     wait_for_event(&agents, "drive_verified");
+    outdated.expect_gone(&agents);
     wait_until_healthy(&agents);
     wait_for_drive(&agents, "n2-drive1", "errors", 0);
     agents.kill(2).unwrap();

@@ -5,11 +5,11 @@ use std::path::Path;
 
 use serde_json::json;
 use weft_node::local_cluster::Agents;
+use weft_state::health::Code;
 
+use crate::advice::Advice;
 use crate::common::{agents, attach, expect_refusal, folder, pattern, run, volume_with};
-use crate::recovery::{
-    expect, has_check, kill_all, lose_data_dir, recover, start_all, wait_for_catalogs, write,
-};
+use crate::recovery::{expect, kill_all, lose_data_dir, recover, start_all, wait_for_catalogs, write};
 
 /// Whether a file below `path` has `needle`.
 fn contains(path: &Path, needle: &[u8]) -> bool {
@@ -70,11 +70,10 @@ fn drives_hold_no_plaintext_and_a_wrong_key_locks_the_volume() {
     kill_all(&mut agents);
     fs::write(&key_file, &new).unwrap();
     start_all(&mut agents);
-    agents
-        .wait_until("the volume is locked", |agents| {
-            has_check(agents, "volume_locked")
-        })
-        .unwrap();
+    let locked = Advice::of(Code::VolumeLocked, &agents);
+    let missing = Advice::of(Code::KeyMissing, &agents);
+    locked.run(&agents, "key status", "");
+    missing.run(&agents, "key status", "");
     let is_locked = |agents: &Agents| run(agents, "volume show secret")["info"]["state"] == "locked";
     agents.wait_until("its state says so", is_locked).unwrap();
     expect_refusal(&agents, "volume export secret@s -", 4, "weft key status");
@@ -82,6 +81,8 @@ fn drives_hold_no_plaintext_and_a_wrong_key_locks_the_volume() {
     let owner = &agents.list[agents.owner("secret").unwrap()].config.name;
     run(&agents, &format!("node drain {owner} --wait"));
     fs::write(&key_file, format!("{new}\n{old}\n")).unwrap();
+    locked.expect_gone(&agents);
+    missing.expect_gone(&agents);
     expect(&agents, &secret, 0..16, 1);
 
     let before = run(&agents, "key status")["current"].clone();

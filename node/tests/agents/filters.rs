@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
+use weft_state::health::Code;
 
+use crate::advice::Advice;
 use crate::common::{
     agents, attach, binary, connect, expect_chunk, expect_refusal, folder, on_host, pattern, run, write_chunk,
 };
@@ -158,11 +160,14 @@ fn a_volume_is_never_served_without_its_filters() {
             String::from_utf8_lossy(&agents.weft(&["health"]).unwrap().stdout).contains(text)
         };
         agents.wait_until(text, is_named).unwrap();
-        assert!(has_check(agents, "filter_failed"));
-        assert_eq!(
-            run(agents, "volume show v")["info"]["state"],
-            "waiting_for_filter"
-        );
+        // The volume may be moving to a node that has the filter's program.
+        let is_waiting = |agents: &Agents| {
+            has_check(agents, "filter_failed")
+                && run(agents, "volume show v")["info"]["state"] == "waiting_for_filter"
+        };
+        agents
+            .wait_until("the volume waits for its filter", is_waiting)
+            .unwrap();
     };
 
     // Two nodes get the plain program, so only the third can own the volume.
@@ -195,6 +200,8 @@ fn a_volume_is_never_served_without_its_filters() {
 
     restart(&mut agents, 2);
     wait_for_error(&agents, "the agent's program lacks filter sm4 version 1");
+    let advice = Advice::of(Code::FilterFailed, &agents);
+    advice.run(&agents, "filter list", "");
 
     fs::remove_file(&key_file).unwrap();
     agents.set_program(&with_filters());
@@ -209,5 +216,6 @@ fn a_volume_is_never_served_without_its_filters() {
     );
     expect_refusal(&agents, "filter show v", 4, "volume v is not served");
     fs::write(&key_file, KEY).unwrap();
+    advice.expect_gone(&agents);
     expect(&agents, &volume, |_| 1);
 }

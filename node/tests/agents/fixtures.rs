@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use weft_node::local_cluster::Agents;
 use weft_state::Level;
+use weft_state::health::Code;
 
+use crate::advice::Advice;
 use crate::common::{binary, folder, on_host, run};
 use contents::{Contents, Image, NODES};
 
@@ -173,7 +175,9 @@ fn a_cluster_of_level_0_opens_and_finishes_its_upgrade_once_every_node_is_up() {
 #[test]
 fn a_cluster_of_level_1_opens() {
     opens_takes_writes_and_restarts(1, |agents| {
-        finish_upgrade(agents);
+        let advice = Advice::of(Code::UpgradeUnfinished, agents);
+        advice.run_until_accepted(agents, "upgrade finish", "");
+        advice.expect_gone(agents);
     });
 }
 

@@ -16,10 +16,12 @@ use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::log::AnaState;
 use weft_proto::nvme::status::Status;
+use weft_state::health::Code;
 use weft_target::authenticate::{Authenticator, Denied, Requirement};
 use weft_target::reservation::ReservedNamespace;
 use weft_target::{AllowedHosts, NamespaceConfig, Registry, RegistryConfig, Source, SubsystemConfig};
 
+use crate::advice::Advice;
 use crate::common::{
     HOSTNQN, IO_TIMEOUT, cluster, expect_chunk, folder, on_host, online, path_options, volume_with,
     write_chunk,
@@ -166,7 +168,9 @@ fn a_host_needs_its_secret_on_every_path_and_keeps_working_through_a_rotation() 
     );
     expect_connects(&agents, &subnqn, Some(&new), |result| result.is_ok());
     expect_connects(&agents, &subnqn, Some(&old), |result| result.is_ok());
-    secret(&["finish"]);
+    let advice = Advice::of(Code::SecretRotating, &agents);
+    advice.run(&agents, "host secret finish", "");
+    advice.expect_gone(&agents);
     expect_connects(&agents, &subnqn, Some(&old), |result| {
         matches!(result, Err(ConnectError::HostRejected(_)))
     });
@@ -397,11 +401,10 @@ fn an_external_drive_authenticates_and_a_recovery_serves_no_host_without_its_sec
             result == Err(ConnectError::Refused(Status::CONNECT_CONTROLLER_BUSY))
         });
     }
-    assert!(
-        String::from_utf8_lossy(&agents.weft(&["--json", "health"]).unwrap().stdout).contains("secret_lost")
-    );
-    let mut import = agents.command(&["host", "secret", "import", HOSTNQN, "--dhchap-secret-file", "-"]);
-    let mut import = import
+    let advice = Advice::of(Code::SecretLost, &agents);
+    let mut import = agents
+        .command(&[])
+        .args(advice.arguments("host secret import", "-"))
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
@@ -414,6 +417,7 @@ fn an_external_drive_authenticates_and_a_recovery_serves_no_host_without_its_sec
         .write_all(host.host.expose().as_bytes())
         .unwrap();
     assert!(import.wait().unwrap().success());
+    advice.expect_gone(&agents);
     on_host(async { expect_chunk(&path(&agents, 0, &subnqn, &host).await, 0, 1).await });
     expect_no_leak(&agents);
 }

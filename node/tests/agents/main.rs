@@ -4,6 +4,7 @@
 
 mod access;
 mod adapter;
+mod advice;
 mod api;
 mod backup;
 mod bad_days;

@@ -9,8 +9,10 @@ use weft_client::adapter_protocol::{self as protocol, ALPN, ManagementRequest, R
 use weft_node::config::ApiConfig;
 use weft_node::local_cluster::{Adapter, Agents};
 use weft_security::{Credential, Identity, server_name};
+use weft_state::health::Code;
 
 use crate::adapter::with_guest;
+use crate::advice::Advice;
 use crate::common::{binary, cluster_map, expect_refusal, folder, on_host, run};
 use crate::http::{Http, cluster};
 
@@ -225,6 +227,24 @@ fn the_rest_api_manages_an_adapter_and_notices_another_at_its_address() {
     api.expect(409, "POST adapters", new.clone());
     api.expect(200, "DELETE adapters/a", Value::Null);
     api.expect(200, "POST adapters", new);
+}
+
+#[test]
+fn a_killed_adapter_is_down_until_it_is_removed() {
+    let folder = folder();
+    let agents = cluster(folder.path(), 3, false, ApiConfig::default());
+    let address = free_address(&agents);
+    let mut adapter = start(&agents, folder.path(), "a", address, "");
+    run(&agents, &format!("adapter add a --address {address}"));
+    adapter.kill(&agents).unwrap();
+    let advice = Advice::of(Code::AdapterDown, &agents);
+    assert!(
+        advice.check.action.starts_with("start adapter a"),
+        "{:?}",
+        advice.check
+    );
+    advice.run(&agents, "adapter remove", "");
+    advice.expect_gone(&agents);
 }
 
 #[test]

@@ -7,7 +7,9 @@ use weft_client::{ByteRange, Client, CredentialStore};
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
 use weft_proto::units::LbaRange;
+use weft_state::health::Code;
 
+use crate::advice::Advice;
 use crate::common::{
     CHUNK_BLOCKS, HOSTNQN, agents, attach, chunk_start, cluster_map, connect, expect_refusal, folder,
     on_host, run, write_chunk,
@@ -301,7 +303,11 @@ fn a_replica_follows_a_clone_through_trim_resize_revert_and_recoveries_of_both_s
     run(north, "volume delete v --force");
     expect_refusal(south, "replication sync v --wait", 4, "has deleted its volume");
     assert!(has_check(south, "replication_failing"));
+    let advice = Advice::of(Code::ReplicationFailing, south);
+    let status = advice.run(south, "replication status", "").to_string();
+    assert!(status.contains("has deleted its volume"), "{status}");
     run(south, "replication delete v --force");
+    advice.expect_gone(south);
     assert_eq!(digest(south, "v"), last);
 }
 
@@ -332,9 +338,11 @@ fn a_read_that_meets_lost_data_shows_in_health_and_stops_a_planned_promotion() {
     expect_refusal(south, "replication promote v", 4, "may have lost data");
     assert!(run(south, "replication status v")["damage"].is_string());
     run(north, "replication promote v --force --yes");
-    run(south, "replication sync v --full --wait --timeout 100s");
-    run(south, "scrub start v --wait");
+    let advice = Advice::of(Code::DataDamaged, south);
+    advice.run(south, "replication sync", "--timeout 100s");
+    advice.run(south, "scrub start", "");
     assert!(!has_check(south, "data_damaged"));
+    advice.expect_gone(south);
     run(north, "replication demote v");
     let expected = digest(
         north,

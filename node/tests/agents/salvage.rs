@@ -7,7 +7,9 @@ use weft_block::{BlockError, Device};
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
 use weft_proto::units::{Lba, LbaRange};
+use weft_state::health::Code;
 
+use crate::advice::Advice;
 use crate::common::{
     CHUNK_BLOCKS, agents, attach, connect_by, folder, on_host, pattern, run, volume_with, write_chunk,
 };
@@ -121,9 +123,8 @@ fn a_served_volume_is_salvaged_and_its_lost_nodes_can_be_removed() {
         wait_until_accepted(&agents, &["node", "out", node]);
     }
 
-    let preview = agents
-        .weft_json(&["volume", "salvage", "v", "--dry-run"])
-        .unwrap();
+    let volume_lost = Advice::of(Code::VolumeLost, &agents);
+    let preview = volume_lost.run(&agents, "volume salvage", "");
     assert!(
         (1..8 << 20).contains(&preview["lost_bytes"].as_u64().unwrap()),
         "{preview}"
@@ -140,14 +141,16 @@ fn a_served_volume_is_salvaged_and_its_lost_nodes_can_be_removed() {
             .contains("OFFSET")
     );
     assert!(agents.weft_ok(&["events", "v"]).unwrap().contains("was salvaged"));
-    let health = agents.weft(&["health", "--json"]).unwrap().stdout;
-    assert!(String::from_utf8(health).unwrap().contains("blocks_lost"));
+    let blocks_lost = Advice::of(Code::BlocksLost, &agents);
+    blocks_lost.run(&agents, "volume show", "");
 
     wait_for_volume(&agents, "the dead bands are freed", |shown| {
         shown["salvage"]["loss"]["dead_bands"] == 0 && shown["health"] == "healthy"
     });
+    volume_lost.expect_gone(&agents);
     wait_until_accepted(&agents, &["node", "remove", &lost[0]]);
     write_all(&agents, &subnqn);
+    blocks_lost.expect_gone(&agents);
     wait_for_volume(&agents, "no block is lost", |shown| {
         shown["salvage"]["loss"]["lost_bytes"] == 0
     });

@@ -6,8 +6,10 @@ use std::process::Stdio;
 
 use serde_json::json;
 use weft_node::config::{ApiConfig, RepositoryConfig};
+use weft_state::health::Code;
 
 use super::{eventually, expect, json, words};
+use crate::advice::Advice;
 use crate::common::{HOSTNQN, agents, attach, cluster, folder};
 use crate::recovery::{expect as expect_data, write};
 
@@ -234,7 +236,9 @@ fn an_appended_key_rotates_nothing_and_a_removed_key_is_missed_before_a_restart(
     expect(&agents, "key rotate --wait", 4, "move it to the first line");
     set_keys(&["b2"]);
     eventually(&agents, "health", 1, "key_not_stored");
-    expect(&agents, "key rotate --wait", 0, "no other key is needed");
+    let advice = Advice::of(Code::KeyNotStored, &agents);
+    assert_eq!(advice.run(&agents, "key rotate", "")["rotation_done"], true);
+    advice.expect_gone(&agents);
     eventually(&agents, "health", 0, "");
     set_keys(&["b2", "a1"]);
     expect(&agents, "key rotate --wait", 0, "no other key is needed");
