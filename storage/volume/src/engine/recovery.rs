@@ -306,7 +306,8 @@ async fn scan_epoch(
         stripes.extend(scanned.stripes);
         unread.extend(scanned.unread);
     }
-    if !unread.is_empty()
+    // A salvage gives up failed drives too, for which the directory would wait.
+    if !unread.iter().all(|drive| core.salvage.gives_up(*drive))
         && let Some(awaited) = core.deps.directory.awaited_band(core.volume, unread).await
         && let Some(band) = core.band(awaited)
     {

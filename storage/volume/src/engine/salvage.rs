@@ -86,6 +86,12 @@ impl SalvageState {
         self.is_preview.get()
     }
 
+    /// Whether a salvage is ordered that gives `drive` up.
+    pub(crate) fn gives_up(&self, drive: DriveId) -> bool {
+        let order = self.order.borrow();
+        order.as_ref().is_some_and(|order| order.drives.contains(&drive))
+    }
+
     pub(crate) fn is_ordered(&self) -> bool {
         self.order.borrow().is_some()
     }

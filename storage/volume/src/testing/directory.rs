@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use weft_proto::band::{Band, BandPurpose, ChunkSize, Replacement, RootUpdate, Tier};
-use weft_proto::id::{BandId, Epoch, IncarnationId, StripeNumber, VolumeId};
+use weft_proto::id::{BandId, DriveId, Epoch, IncarnationId, StripeNumber, VolumeId};
 
 use super::answer::{Giver, answer};
 use super::metadata::rebuilds::Column;
@@ -118,6 +118,19 @@ impl SimDirectory {
 }
 
 impl Directory for SimDirectory {
+    fn awaited_band(
+        &self,
+        volume: VolumeId,
+        _unread: Vec<DriveId>,
+    ) -> LocalBoxFuture<'static, Option<BandId>> {
+        let world = self
+            .world
+            .upgrade()
+            .filter(|world| world.metadata.borrow().awaits_unread);
+        let band = world.and_then(|world| Some(world.bands_of(volume).first()?.id));
+        Box::pin(std::future::ready(band))
+    }
+
     fn grant_bands(
         &self,
         volume: VolumeId,

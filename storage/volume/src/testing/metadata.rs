@@ -75,6 +75,8 @@ pub(super) struct Metadata {
     /// Calls in flight.
     pub(super) calls: BTreeMap<u64, (IncarnationId, Commit)>,
     pub(super) call_next: u64,
+    /// A takeover has to wait for every drive that its scan could not read.
+    pub(super) awaits_unread: bool,
 }
 
 pub(super) struct Volume {
@@ -119,6 +121,7 @@ impl Metadata {
             quarantine: Vec::new(),
             calls: BTreeMap::new(),
             call_next: 1,
+            awaits_unread: false,
         }
     }
 

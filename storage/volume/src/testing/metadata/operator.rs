@@ -128,6 +128,11 @@ impl World {
         })
     }
 
+    /// Makes takeovers wait for every drive that their scan could not read, as the real service does for some failed drives.
+    pub fn set_awaits_unread(&self, awaits: bool) {
+        self.metadata.borrow_mut().awaits_unread = awaits;
+    }
+
     /// The bands of a volume that count, the current epoch's included.
     #[must_use]
     pub fn bands_of(&self, id: VolumeId) -> Vec<Band> {
