@@ -195,8 +195,27 @@ impl VolumeError {
             | Self::UnknownBand { .. }
             | Self::BlockLost { .. } => BlockError::Unrecovered { start: lba },
             Self::PoolFull => BlockError::CapacityExceeded,
+            // The store's error has the address of a map block, which means nothing to a host.
+            Self::Map(MapError::Store(BlockError::Unrecovered { .. })) => {
+                BlockError::Unrecovered { start: lba }
+            }
             Self::Map(MapError::Store(error)) => error.clone(),
             Self::Map(_) => BlockError::Unrecovered { start: lba },
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lost_map_block_is_reported_at_the_hosts_address() {
+        let lost = MapError::Store(BlockError::Unrecovered { start: Lba(1 << 63) });
+        let error = VolumeError::Map(lost).to_block(Lba(7));
+        assert!(
+            matches!(error, BlockError::Unrecovered { start: Lba(7) }),
+            "{error}"
+        );
     }
 }

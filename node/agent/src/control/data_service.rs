@@ -268,10 +268,11 @@ fn running_filters(shard: &Shard, volume: &Volume) -> Result<Option<Rc<VolumeFil
 
 fn of_block_error(error: BlockError) -> Status {
     match error {
-        BlockError::Unrecovered { start } => Status::data_loss(format!(
-            "the data at {} is lost; see `weft health`",
-            format_bytes(start.0 * BLOCK)
-        )),
+        BlockError::Unrecovered { start } => Status::data_loss(match start.0.checked_mul(BLOCK) {
+            Some(offset) => format!("the data at {} is lost; see `weft health`", format_bytes(offset)),
+            // An owner of an older release states the address of a map block.
+            None => "part of the volume's page map is lost; see `weft health`".to_owned(),
+        }),
         BlockError::WriteProtected => Status::failed_precondition("a filter of the volume refuses the write"),
         BlockError::CapacityExceeded => Status::failed_precondition(VolumeError::PoolFull.to_string()),
         // Also a range beyond the end: this agent may not know of a resize yet.
