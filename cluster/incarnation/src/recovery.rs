@@ -241,7 +241,8 @@ fn attempt<'a>(
             let newest = roots::newest(&env, survey, &topology, scanned.get(&id), partial).await;
             let found = match newest {
                 Ok(newest) => {
-                    let newest = returned::review(&env, survey, &topology, choices, &scanned, newest).await;
+                    let newest =
+                        returned::review(&env, survey, &topology, choices, &scanned, &chosen, newest).await;
                     examine(&*env, &topology, choices, &chosen, newest, &mut finding)
                 }
                 Err(reason) => {
@@ -345,8 +346,7 @@ fn examine(
     for doubt in &newest.doubts {
         finding.worsen(Verdict::Doubtful, doubt.clone());
     }
-    let stored = root.extensions.get(&Root::VOLUME_RECORD);
-    let stored = stored.and_then(|bytes| serde_json::from_slice::<VolumeRecord>(bytes).ok());
+    let stored = newest.record();
     let derived_nqn = || (choices.nqn_of)(root.cluster, &format!("recovered-{}", root.volume));
     let mut record = match stored.or_else(|| hint.map(VolumeRecord::of)) {
         Some(record) => record,
@@ -378,6 +378,7 @@ fn examine(
             }
         }
     };
+    record.services.last_snapshot = record.services.last_snapshot.max(newest.abandoned_snapshot);
     if topology.has_labelled_catalog {
         // The root of a volume without an owner may still name a secret that was removed long ago.
         record.authentication.clear();

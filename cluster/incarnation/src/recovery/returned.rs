@@ -6,6 +6,7 @@ use std::rc::Rc;
 use weft_proto::id::{BandId, DriveId, DriveUuid, VolumeId};
 use weft_state::NextIds;
 use weft_state::recovery::{Absence, Catalog, DriveIdentity};
+use weft_state::services::{Base, Services};
 use weft_volume::seams::Env;
 
 use super::roots::{self, Newest, Scanned};
@@ -86,6 +87,7 @@ pub(super) async fn review(
     topology: &Topology,
     choices: &Choices,
     scanned: &BTreeMap<VolumeId, Scanned<'_>>,
+    newer: &BTreeMap<VolumeId, Chosen>,
     mut newest: Newest,
 ) -> Newest {
     let id = newest.root.volume;
@@ -111,7 +113,8 @@ pub(super) async fn review(
     if !rewinds {
         newest.doubts.push(format!(
             "it has been served since the earlier recovery and keeps its present contents, without the writes that only \
-             the returned drives hold; `--rewind {name}` restores the contents from before that recovery instead"
+             the returned drives hold; `--rewind {name}` restores the contents from before that recovery instead, \
+             which no later recovery can do"
         ));
         return newest;
     }
@@ -119,9 +122,29 @@ pub(super) async fn review(
     let earlier = Scanned::from_iter(earlier.map(|(band, copies)| (*band, copies.clone())));
     match roots::newest(env, survey, topology, Some(&earlier), &Partial::default()).await {
         Ok(mut rewound) => {
-            let doubt = "it is rewound, so the writes since the earlier recovery are lost, and blocks whose space was \
-                         reused may be unreadable or have older contents";
+            let [present, former] =
+                [&newest, &rewound].map(|found| found.record().map(|record| record.services));
+            let present = present.unwrap_or_default();
+            let clones = newer
+                .values()
+                .filter_map(|clone| Some((&*clone.name, clone.record.services.base?)));
+            let vanishing = match vanishing_snapshots(&present, &former.unwrap_or_default(), clones) {
+                Ok(names) => names,
+                Err(obstacle) => {
+                    newest.doubts.push(format!("it cannot be rewound: {obstacle}"));
+                    return newest;
+                }
+            };
+            let doubt = "it is rewound, so its present contents are lost for good. If the cluster has reused the space of the \
+                         earlier contents, blocks are unreadable or older, and the volume may open only by a salvage";
             rewound.doubts.push(doubt.into());
+            if !vanishing.is_empty() {
+                rewound.doubts.push(format!(
+                    "the rewind deletes its snapshots {}",
+                    vanishing.join(", ")
+                ));
+            }
+            rewound.abandoned_snapshot = present.last_snapshot;
             rewound.root.name = name;
             rewound.last_epoch = newest.last_epoch;
             rewound.is_rewound = true;
@@ -132,6 +155,34 @@ pub(super) async fn review(
             newest
         }
     }
+}
+
+/// Returns the names of the snapshots that the `present` services have and the `former` services lack. Fails with the reason
+/// if a hold or one of `clones` needs such a snapshot.
+fn vanishing_snapshots<'a>(
+    present: &Services,
+    former: &Services,
+    clones: impl Iterator<Item = (&'a str, Base)> + Clone,
+) -> Result<Vec<String>, String> {
+    let staying = BTreeSet::from_iter(former.snapshots.values().map(|snapshot| snapshot.uuid));
+    let vanishing = present
+        .snapshots
+        .values()
+        .filter(|snapshot| !staying.contains(&snapshot.uuid));
+    for snapshot in vanishing.clone() {
+        let name = &snapshot.name;
+        if let Some(hold) = snapshot.operator_holds().next() {
+            return Err(format!(
+                "its later snapshot {name} has the hold {hold}; release the hold first"
+            ));
+        }
+        if let Some((clone, _)) = clones.clone().find(|(_, base)| base.uuid == snapshot.uuid) {
+            return Err(format!(
+                "its later snapshot {name} has the clone {clone}; flatten or delete the clone first"
+            ));
+        }
+    }
+    Ok(vanishing.map(|snapshot| snapshot.name.clone()).collect())
 }
 
 /// Records the drives that this recovery lacks, and drops the records that no later recovery needs.

@@ -34,6 +34,15 @@ pub(super) struct Newest {
     pub(super) doubts: Vec<String>,
     /// Whether the operator has asked for the root from before an earlier recovery, and this is that root.
     pub(super) is_rewound: bool,
+    /// The last snapshot number in the history that a rewind abandons. The number must not be used again.
+    pub(super) abandoned_snapshot: u64,
+}
+
+impl Newest {
+    /// Returns the description of the volume, unless the root is from before level 3.
+    pub(super) fn record(&self) -> Option<weft_state::recovery::VolumeRecord> {
+        serde_json::from_slice(self.root.extensions.get(&Root::VOLUME_RECORD)?).ok()
+    }
 }
 
 /// What the headers say of one epoch.
@@ -138,6 +147,7 @@ pub(super) async fn newest(
         bands,
         doubts,
         is_rewound: false,
+        abandoned_snapshot: 0,
     })
 }
 

@@ -1,7 +1,7 @@
 //! Servers that return after `weft recover --accept-loss`.
 
 use super::*;
-use crate::common::{agents, expect_refusal, online};
+use crate::common::{agents, expect_refusal, online, run};
 
 /// Destroys all metadata, and recovers the cluster from the servers `present`. Returns the exit code and the report.
 fn recover_from(agents: &mut Agents, present: &[usize]) -> (i32, Value) {
@@ -39,6 +39,11 @@ fn returned_servers_are_not_emptied_and_a_second_recovery_brings_the_volume_back
         .wait_until("the cluster works", |agents| online(agents, 2))
         .unwrap();
     let join = format!("join --agent {}", agents.control_addresses()[2]);
+    let health = String::from_utf8(agents.weft(&["health"]).unwrap().stdout).unwrap();
+    assert!(
+        health.contains("run `weft recover` again") && !health.contains("reconnect"),
+        "{health}"
+    );
     expect_refusal(&agents, &join, 4, "run `weft recover` again");
     let (code, report) = recover(&agents, &["--yes"]);
     assert_eq!(
@@ -68,6 +73,10 @@ fn a_volume_that_was_served_without_a_returned_server_is_rewound_only_on_request
     let (code, report) = recover_from(&mut agents, &[0, 2]);
     assert_eq!((code, results(&report)), (0, json!([["v", "doubtful"]])));
     write(&agents, &subnqn, 0..8, 2);
+    run(&agents, "snapshot create v held");
+    run(&agents, "snapshot hold v@held audit");
+    // Each snapshot publishes a root, which has the changes before it.
+    run(&agents, "snapshot create v later");
 
     start(&mut agents, 1);
     let (code, report) = recover(&agents, &["--yes"]);
@@ -81,8 +90,24 @@ fn a_volume_that_was_served_without_a_returned_server_is_rewound_only_on_request
         recover(&agents, &["--yes", "--accept-loss", "--rewind", "w"]).0,
         3
     );
+    expect_refusal(
+        &agents,
+        "recover --yes --accept-loss --rewind v",
+        4,
+        "has the hold audit",
+    );
+    run(&agents, "snapshot release v@held audit");
+    run(&agents, "snapshot create v last");
     let (code, report) = recover(&agents, &["--yes", "--accept-loss", "--rewind", "v"]);
     assert_eq!((code, &report["recovered"]), (0, &json!(true)), "{report}");
+    assert!(
+        report
+            .to_string()
+            .contains("deletes its snapshots held, later, last"),
+        "{report}"
+    );
+    let map = crate::common::cluster_map(&agents).unwrap();
+    assert_eq!(map.volume_named("v").unwrap().services.last_snapshot, 3);
     expect(&agents, &subnqn, 0..16, 1);
     assert!(agents.panics().unwrap().is_empty());
 }
