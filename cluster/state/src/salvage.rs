@@ -251,8 +251,13 @@ impl ClusterState {
                 if let Some(request) = state.pending.take_if(|request| request.number == number) {
                     if let (Outcome::Done(loss), false) = (&outcome, request.dry_run) {
                         state.loss = Some(loss.clone());
-                        // Snapshots may have lost blocks even if the volume itself has lost nothing.
+                        // Snapshots may have lost blocks on the drives even if the volume itself has lost nothing.
                         marks_snapshots = true;
+                        let is_only_log =
+                            request.drives.is_empty() && loss.lost_bytes == 0 && loss.dead_bands == 0;
+                        if is_only_log && self.map.supports(Feature::DamagedSnapshots) {
+                            damaged_snapshots = Some(BTreeSet::new());
+                        }
                     }
                     state.answered = Some((request, outcome));
                 }

@@ -24,7 +24,7 @@ pub(crate) struct SalvageArgs {
     /// Do not ask for confirmation.
     #[arg(long)]
     pub(crate) yes: bool,
-    /// State that this node, the volume's former owner, is powered off. Needed only if the command asks for it.
+    /// State that this node, the volume's former owner, is powered off. Needed only if the command asks for this flag.
     #[arg(long, value_name = "NODE")]
     pub(crate) powered_off: Option<String>,
 }
@@ -78,7 +78,7 @@ impl Session {
                 return format!("{details}volume {name} is salvaged\n");
             }
             format!(
-                "{details}volume {name} is salvaged and serves its hosts; `weft volume show {name}` lists what is lost\n\
+                "{details}volume {name} is salvaged; `weft volume show {name}` shows its state, and lists what is lost\n\
                  check its file system, and restore the lost ranges from a backup\n"
             )
         });

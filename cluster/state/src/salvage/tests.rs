@@ -192,3 +192,30 @@ fn a_late_count_marks_only_the_snapshots_that_have_lost_blocks() {
     assert_eq!(marked, [("before", true), ("after", false)]);
     assert_eq!(volume.salvage.loss, Some(Loss::default()));
 }
+
+#[test]
+fn a_salvage_that_loses_only_the_log_marks_no_snapshot() {
+    for (lost_bytes, is_marked) in [(0, false), (4096, true)] {
+        let mut cluster = Checked::cluster(3, 64, geometry(1, 1));
+        cluster.state.map.level = Level::MAX;
+        let volume = cluster.volume("v");
+        cluster.serve(volume, 3);
+        let snapshot = cluster.snapshot(volume, "good");
+        let incarnation = IncarnationId(3);
+        cluster.accept(Command::MarkDead { incarnation });
+        let epoch = cluster.begin(volume, 1).unwrap();
+        cluster.accept(start(volume, 1, &[], None));
+        let loss = Loss {
+            lost_bytes,
+            ..Loss::default()
+        };
+        cluster.accept(Command::Salvage(SalvageCommand::Answer {
+            volume,
+            epoch,
+            number: 1,
+            outcome: Outcome::Done(loss),
+        }));
+        let snapshots = &cluster.state.map.volumes[&volume].services.snapshots;
+        assert_eq!(snapshots[&snapshot].may_lack_blocks, is_marked);
+    }
+}
