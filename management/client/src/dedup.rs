@@ -118,6 +118,13 @@ impl DedupStatus {
             is_due && store.is_none() && (pool.tight || pool.pressure.admission != Admission::Open);
         let wait = if lacks_room {
             Some("the pool has no room for a store; add drives, or delete data")
+        } else if is_due
+            && store
+                .is_some_and(|store| !store.is_running() && store.last.is_some_and(|last| last.seconds > 1))
+        {
+            Some(
+                "the next pass waits for ten times the length of the last pass; `weft dedup start` starts the pass now",
+            )
         } else {
             let status = volume.and_then(|store| health.volumes.get(&store.id));
             let is_impaired = status.is_some_and(|status| status.health != VolumeHealth::Healthy)

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use weft_client::{AgentHealth, HealthReport, format_count};
-use weft_state::health::{CheckGroup, HealthStatus, Severity};
+use weft_state::health::{CheckGroup, Code, HealthStatus, Severity};
 use weft_state::redundancy::VolumeHealth;
 
 use super::{Failure, Result, Session};
@@ -23,7 +23,16 @@ impl Session {
 /// Formats the verdict, each cause with its consequences and its action, and what single agents know.
 pub(super) fn health_text(health: &HealthReport) -> String {
     let mut text = format!("health   {}\n", health.status.label());
-    text.extend(health.may_fail.map(|tolerance| format!("may fail {tolerance}\n")));
+    // No margin is left to state once data is lost or unavailable.
+    let is_down = |code: &str| {
+        [Code::VolumeLost, Code::VolumeUnavailable]
+            .iter()
+            .any(|down| down.label() == code)
+    };
+    let may_fail = health
+        .may_fail
+        .filter(|_| !health.checks.iter().any(|check| is_down(&check.code)));
+    text.extend(may_fail.map(|tolerance| format!("may fail {tolerance}\n")));
     let groups = CheckGroup::of(&health.checks);
     text.extend(groups.iter().map(|group| format!("\n{}", group_text(group, ""))));
     text.extend(health.agents.iter().map(agent_text));

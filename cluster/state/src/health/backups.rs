@@ -26,7 +26,7 @@ pub(super) fn check(map: &ClusterMap, reports: &Reports, unix_now: u64, found: &
                 Severity::Warning,
                 name,
                 error,
-                "remove the cause; the cluster tries again by itself",
+                "repair what the error names; the cluster tries again by itself",
             );
         }
     }

@@ -132,13 +132,10 @@ fn check_missing(outage: Outage<'_>, drive: &Drive, found: &mut Findings) {
         ""
     };
     let next = outage.unless_it_returns("drive", name, &[drive]);
-    found.add(
-        code,
-        Severity::Warning,
-        name,
-        detail,
-        &format!("{repair}; {next}"),
-    );
+    let action = outage
+        .advice_after_recovery(&[drive])
+        .unwrap_or(format!("{repair}; {next}"));
+    found.add(code, Severity::Warning, name, detail, &action);
 }
 
 fn check_leaving(drive: &Drive, used_mib: Option<u64>, found: &mut Findings) {

@@ -35,6 +35,7 @@ fn check_down(outage: Outage<'_>, node: &Node, reports: &Reports, found: &mut Fi
         first_fault(reports, node.id).filter(|fault| runs || fault.symptom == Symptom::LargeFramesLost);
     let action = match fault {
         Some(fault) => fault.advice(name),
+        None if let Some(advice) = outage.advice_after_recovery(&drives) => advice,
         None if node.maintenance_until.is_some() && !outage.is_needed(&drives) => {
             format!(
                 "when the work is done, start the agent on {name} and run `weft node maintenance stop {name}`"

@@ -12,6 +12,10 @@ use crate::ClusterMap;
 use crate::map::{DomainLevel, Drive, DriveHome, DriveState, Node, NodeState, Origin, Pool};
 use crate::rule::Limit;
 
+/// The only way to the data on a drive that `weft recover` did not find.
+pub(super) const RECOVER_AGAIN: &str = "start its server's agent with an empty data directory and run `weft recover` again, \
+                                        and do not add the drive with --force";
+
 /// What is known about the data on the drives that are missing.
 #[derive(Clone, Copy)]
 pub(super) struct Outage<'a> {
@@ -71,6 +75,20 @@ impl Outage<'_> {
             Some(spare) => format!("{spare}; then {drain}"),
             None => drain,
         }
+    }
+
+    /// Returns the advice for `drives` if a recovery did not find them, and the cluster may lack their data.
+    pub(super) fn advice_after_recovery(self, drives: &[&Drive]) -> Option<String> {
+        let absent = drives
+            .iter()
+            .find(|drive| self.map.was_absent_at_recovery(drive.id))?;
+        let name = &absent.name;
+        (self.is_needed(drives) || self.map.awaits_absent_drives()).then(|| {
+            format!(
+                "{name} was missing at the recovery; if the drive still has its data, {RECOVER_AGAIN}; otherwise run `weft \
+                 drive remove {name}` once no volume is lost"
+            )
+        })
     }
 
     pub(super) fn is_needed(self, drives: &[&Drive]) -> bool {

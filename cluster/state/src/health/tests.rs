@@ -420,6 +420,52 @@ fn a_volume_without_a_lease_or_an_owner_is_unavailable() {
 }
 
 #[test]
+fn a_takeover_that_cannot_finish_names_its_own_cause() {
+    let mut cluster = Cluster::new(4, 64, geometry(2, 1));
+    let volume = cluster.volume;
+    cluster.kill(1);
+    let incarnation = cluster.checked.start(OWNER);
+    cluster.checked.register(incarnation);
+    cluster.checked.begin(volume, 2).unwrap();
+    cluster.report();
+    cluster.agent(2).unserved.insert(volume);
+    let check = cluster.check(Code::VolumeUnavailable);
+    assert!(
+        check.action.starts_with("the log of the agent on node-2"),
+        "{check:?}"
+    );
+
+    for drive in 1..=4 {
+        let chunks = cluster.checked.state.chunks_mut(DriveId(drive)).unwrap();
+        while chunks.space.allocate(ChunkSize::Mib1).is_some() {}
+    }
+    cluster.checked.state.update_sums();
+    let check = cluster.check(Code::VolumeUnavailable);
+    assert!(
+        check.message.contains("no free band") && check.causes.is_empty(),
+        "{check:?}"
+    );
+}
+
+#[test]
+fn a_partial_scrub_shows_its_damage_and_waits_for_the_drives() {
+    let mut cluster = Cluster::roomy();
+    cluster.volume().scrub.partial = pass(NOW - 8 * DAY, 2);
+    assert!(
+        cluster
+            .check(Code::DataDamaged)
+            .message
+            .contains("damaged shards: 2")
+    );
+    assert!(
+        cluster
+            .check(Code::ScrubOverdue)
+            .action
+            .starts_with("bring back or rebuild")
+    );
+}
+
+#[test]
 fn a_volume_without_parity_is_healthy_with_nothing_to_spare() {
     let mut cluster = Cluster::roomy();
     let geometry = Geometry::with_optional_parity(4, 0).unwrap();

@@ -9,11 +9,15 @@ use weft_proto::units::format_bytes;
 use super::check::{Code, Severity, format_seconds, list};
 use super::dedup::STORE_DAMAGE_ACTION;
 use super::findings::{Cause, Findings, STOP_NOTHING};
+use super::outage::RECOVER_AGAIN;
 use super::{Margins, Recovery, Tolerance, VolumeStatus};
 use crate::map::{DomainLevel, Drive, NodeState, Origin, Phase, Pool, Volume};
 use crate::redundancy::{Domains, Failures, MissingDrives, Redundancy, VolumeHealth};
 use crate::report::{AgentReport, Blocked, Reports, VolumeReport};
 use crate::{ClusterMap, ClusterState, Feature};
+
+const PARTIAL_SCRUB_ACTION: &str =
+    "bring back or rebuild the missing drives; the scrub then continues by itself";
 
 /// Returns the report of the agent that serves `volume`, and its part about the present epoch.
 pub(crate) fn owner_report<'a>(
@@ -122,13 +126,15 @@ pub(super) fn assess_all(
         });
         let tolerance =
             tolerance.map(|tolerance| super::protection::within_needs(map, volume, reports, tolerance));
+        let is_unserved = reported.is_none() && unserved.contains(&volume.id);
         let assessed = Assessed {
             map,
             volume,
             tolerance,
             report: reported.map(|(_, report)| report),
             redundancy,
-            is_unserved: reported.is_none() && unserved.contains(&volume.id),
+            is_unserved,
+            lacks_space: is_unserved && state.takeover_lacks_space(volume),
         };
         all.add(assessed, unix_now, found);
     }
@@ -155,6 +161,7 @@ pub(super) fn assess_reported(
                 tolerance: None,
                 redundancy: report.map(|report| report.redundancy.clone()).unwrap_or_default(),
                 is_unserved,
+                lacks_space: false,
             };
             all.add(assessed, unix_now, found);
         }
@@ -178,8 +185,10 @@ struct Assessed<'a> {
     report: Option<&'a VolumeReport>,
     redundancy: Redundancy,
     tolerance: Option<Tolerance>,
-    /// It has not been served for longer than a failover takes.
+    /// The volume has not been served for longer than a failover takes.
     is_unserved: bool,
+    /// The volume is not served, because its pool has no band for the takeover.
+    lacks_space: bool,
 }
 
 impl Assessed<'_> {
@@ -307,6 +316,22 @@ impl Assessed<'_> {
                               `weft filter list` shows which nodes have the filter";
                 (Code::FilterFailed, Severity::Error, action.to_owned())
             }
+            VolumeHealth::Unavailable if self.lacks_space => {
+                "its pool has no free band for the takeover".clone_into(&mut detail);
+                let action = format!(
+                    "delete another volume of the pool, or add a drive (`weft drive add`) to each of {} servers",
+                    self.volume.geometry.m + 1
+                );
+                (Code::VolumeUnavailable, Severity::Error, action)
+            }
+            VolumeHealth::Unavailable if let Some(owner) = self.refusing_owner() => {
+                detail = format!("its owner {owner} cannot open the volume");
+                let action = format!(
+                    "the log of the agent on {owner} says why; if the log reports damage, see what is left with `weft volume \
+                     salvage {name} --dry-run`"
+                );
+                (Code::VolumeUnavailable, Severity::Error, action)
+            }
             VolumeHealth::Unavailable => {
                 let owner = self.volume.phase.owner();
                 let owner = owner.and_then(|owner| self.map.nodes.get(&owner.node));
@@ -363,6 +388,13 @@ impl Assessed<'_> {
         }
     }
 
+    /// Returns the name of an owner that is up and does not open the volume, although no drive is missing.
+    fn refusing_owner(&self) -> Option<&str> {
+        let owner = self.map.nodes.get(&self.volume.phase.owner()?.node)?;
+        let has_drives = self.redundancy.missing_drives.is_empty() && self.map.outdated.is_none();
+        (self.is_unserved && has_drives && owner.state == NodeState::Up).then_some(&owner.name)
+    }
+
     /// Returns the findings that may explain why the volume lacks redundancy, or is not served.
     fn causes(&self) -> Vec<Cause> {
         let mut causes = self.causes_of_missing_drives();
@@ -373,6 +405,8 @@ impl Assessed<'_> {
                     .iter()
                     .map(|found| (Code::MetadataOutdated, found.drive.clone())),
             );
+        } else if self.lacks_space || self.refusing_owner().is_some() {
+            causes.clear();
         } else if causes.is_empty() && self.is_exposed() && !self.is_unserved {
             causes.push((Code::SharedDomain, self.volume.name.clone()));
         } else if causes.is_empty() {
@@ -390,6 +424,12 @@ impl Assessed<'_> {
 
     /// Says how a lost volume gets its data back from one of the missing `drives`.
     fn way_to_lost_data(&self, drives: &str) -> String {
+        if self
+            .missing_drives()
+            .any(|drive| self.map.was_absent_at_recovery(drive.id))
+        {
+            return format!("if one of {drives} still has its data, {RECOVER_AGAIN}");
+        }
         let out = self
             .missing_drives()
             .find(|drive| drive.out == Some(Origin::Operator));
@@ -538,8 +578,8 @@ impl Assessed<'_> {
 
     fn check_scrub(&self, unix_now: u64, found: &mut Findings) {
         let (name, scrub) = (&self.volume.name, &self.volume.scrub);
-        let passes = scrub.last.iter().chain(&scrub.running);
-        let unrepaired = passes.map(|pass| pass.progress.unrepaired).max().unwrap_or(0);
+        let unrepaired = scrub.unrepaired();
+        let awaits_drives = scrub.partial.is_some() && scrub.running.is_none();
         let blocks_healing = self
             .report
             .is_some_and(|report| report.healing.blocked == Some(Blocked::Damaged));
@@ -562,20 +602,27 @@ impl Assessed<'_> {
         }
         if scrub.is_unverified {
             let detail = "may tolerate fewer failures than shown";
-            let action = "stop no node until its scrub has finished; `weft scrub status` shows the progress";
+            let action = if awaits_drives {
+                PARTIAL_SCRUB_ACTION
+            } else {
+                "stop no node until the volume's scrub has finished; `weft scrub status` shows the progress"
+            };
             found.add(Code::VolumeUnverified, Severity::Warning, name, detail, action);
         }
         let period = self.map.policy.scrub_period_seconds;
         // The leader starts a volume's first pass as soon as it is served.
-        let Some(pass) = scrub.last.or(scrub.running) else {
+        let Some(pass) = scrub.last.or(scrub.partial).or(scrub.running) else {
             return;
         };
         let age = unix_now.saturating_sub(pass.started_at);
         // Passes are paced to end just within the period.
         if period > 0 && age > period + period / 10 {
             let detail = format!("not verified for {}", format_seconds(age));
-            let action =
-                format!("`weft scrub status` shows the progress; `weft scrub start {name}` runs a pass now");
+            let action = if awaits_drives {
+                PARTIAL_SCRUB_ACTION.to_owned()
+            } else {
+                format!("`weft scrub status` shows the progress; `weft scrub start {name}` runs a pass now")
+            };
             let finding = found.add(Code::ScrubOverdue, Severity::Warning, name, &detail, &action);
             finding.because(self.causes_of_missing_drives());
         }

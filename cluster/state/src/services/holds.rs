@@ -127,8 +127,13 @@ impl Snapshot {
     pub(crate) fn check_not_held(&self, volume: &str) -> Result<(), Refusal> {
         let snapshot = format!("{volume}@{}", self.name);
         if let Some(hold) = self.operator_holds().next() {
+            let who = if self.holds[hold].is_administrators {
+                ", as an administrator"
+            } else {
+                ""
+            };
             return Err(conflict(format!(
-                "snapshot {snapshot} has the hold {hold}; run `weft snapshot release {snapshot} {hold}` first"
+                "snapshot {snapshot} has the hold {hold}; run `weft snapshot release {snapshot} {hold}` first{who}"
             )));
         }
         self.holds.keys().next().map_or(Ok(()), |reader| {

@@ -272,6 +272,8 @@ fn each_feature_keeps_its_released_level() {
                 DeallocationSweep,
                 SharedReserve,
                 WholeScanSets,
+                PartialScrub,
+                DamagedSnapshots,
                 Authors,
                 FairHistory,
                 Replication,

@@ -28,9 +28,26 @@ fn a_rebuild_is_not_done_before_the_owners_have_noticed_it() {
         (waiting.done, waiting.waiting_bytes, waiting.remaining_bytes),
         (false, 1 << 20, 0)
     );
+    let advice = waiting.waiting.unwrap();
+    assert!(
+        advice.starts_with("waiting for a-1 to return; for a rebuild, join another server"),
+        "{advice}"
+    );
+    let mut with_spare = map.clone();
+    for id in [8, 9] {
+        let mut node = map.nodes[&NodeId(2)].clone();
+        let mut drive = map.drives[&DriveId(1)].clone();
+        node.id = NodeId(id);
+        drive.id = DriveId(id);
+        drive.home = weft_state::map::DriveHome::Node(node.id);
+        with_spare.nodes.insert(node.id, node);
+        with_spare.drives.insert(drive.id, drive);
+    }
     assert_eq!(
-        waiting.waiting.unwrap(),
-        "waiting for a-1 to return: the rebuild starts after 10m of absence; `weft node out a` starts it now"
+        RebuildStatus::new(&with_spare, &status(), &reported())
+            .waiting
+            .unwrap(),
+        "waiting for a-1 to return: the rebuild starts after 10m of absence; `weft node out a` starts the rebuild now"
     );
 
     map.drives.get_mut(&DriveId(1)).unwrap().out = Some(Origin::Operator);

@@ -48,12 +48,12 @@ pub fn check(file: &Path) -> anyhow::Result<Checked> {
     for address in &config.fabric.listen {
         warnings.extend(cannot_listen("fabric.listen", *address));
     }
-    if config.data_dir.exists() && !config.data_dir.is_dir() {
-        warnings.push(format!(
-            "data_dir {} is not a directory",
-            config.data_dir.display()
-        ));
-    }
+    ensure!(
+        !config.data_dir.exists() || config.data_dir.is_dir(),
+        "configuration {}: data_dir {} is not a directory; name a directory, or a path that does not exist yet",
+        file.display(),
+        config.data_dir.display()
+    );
     for (index, drive) in config.drives.iter().enumerate() {
         let shown = drive.path.display();
         let mut earlier = config.drives[..index].iter();
