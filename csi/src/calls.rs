@@ -18,7 +18,7 @@ use crate::request::Reply;
 
 weft_proto::metrics! {
     CALLS = "weft_csi_calls_total", Counter, "calls", ["method", "code"],
-        "Calls that this CSI driver has finished, by gRPC status code. Only CSI drivers export it.";
+        "Calls that this CSI driver has finished, by gRPC status code. Only CSI drivers export this metric.";
     CALL_SECONDS = "weft_csi_call_seconds", Histogram, "seconds", ["method"],
         "Duration of this CSI driver's calls.";
     IN_FLIGHT = "weft_csi_calls_in_flight", Gauge, "calls", ["method"],

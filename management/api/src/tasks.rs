@@ -33,24 +33,24 @@ pub(crate) enum TaskState {
     Failed,
 }
 
-/// Work that goes on after the request that has started it.
+/// Work that goes on after the request that has started the work.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub(crate) struct Task {
-    /// Names it under `/tasks`.
+    /// Names the task under `/tasks`.
     pub(crate) id: String,
     /// `drain-node`, `drain-drive`, `flatten`, `reencode`, `pool-move`, `scrub`, `dedup` or `rotate-key`, which any agent reports; or `erase`, `dedup-estimate`,
-    /// `salvage`, `backup`, `restore`, `verify` or `prune`, which only the agent that runs it knows.
+    /// `salvage`, `backup`, `restore`, `verify` or `prune`, which only the agent that runs the task knows.
     kind: String,
-    /// The name of what it works on.
+    /// The name of the object that the task works on.
     subject: String,
     state: TaskState,
     /// What is left to do, if that is known.
     remaining_bytes: Option<u64>,
-    /// Why it does not advance, or what else the user should know.
+    /// Why the task does not advance, or what else the user should know.
     message: Option<String>,
     /// What the corresponding command prints with `--json`, for the kinds that have a result.
     result: Option<Value>,
-    /// Why it has failed.
+    /// Why the task has failed.
     failure: Option<Failure>,
 }
 

@@ -29,11 +29,11 @@ pub struct FilterInfo {
     pub name: String,
     /// Its version.
     pub version: u32,
-    /// The nodes that have it.
+    /// The nodes that have the filter.
     pub nodes: Vec<String>,
-    /// The nodes that lack it, without witnesses.
+    /// The nodes that lack the filter, without witnesses.
     pub missing_on: Vec<String>,
-    /// The volumes that have it.
+    /// The volumes that use the filter.
     pub volumes: Vec<String>,
 }
 
@@ -47,7 +47,7 @@ pub struct VolumeFilter {
     pub version: Option<u32>,
     /// Its parameters.
     pub parameters: BTreeMap<String, String>,
-    /// What it reports. That starts again with each owner.
+    /// The filter's report, which starts again with each owner.
     pub status: Vec<FilterValue>,
 }
 
@@ -55,7 +55,7 @@ pub struct VolumeFilter {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct FilterValue {
-    /// What it is about.
+    /// The subject of the value.
     pub name: String,
     /// The value.
     pub value: String,

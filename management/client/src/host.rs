@@ -22,7 +22,7 @@ use crate::{Client, Error, Result, parse};
 /// The IANA port of NVMe/TCP.
 const NVME_TCP_PORT: u16 = 4420;
 
-/// A host and the volumes that it may use.
+/// A host and the volumes that the host may use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct HostAccess {
@@ -40,7 +40,7 @@ pub struct ConnectedHost {
     /// The host NQN.
     #[schemars(with = "String")]
     pub host: Nqn,
-    /// The names of the nodes that it is connected to.
+    /// The names of the nodes to which the host is connected.
     pub nodes: Vec<String>,
 }
 
@@ -48,10 +48,10 @@ pub struct ConnectedHost {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct HostAttachment {
-    /// The volume's [`connect_lines`], with the options for the host's secrets. They refer to each secret by its
+    /// The volume's [`connect_lines`], with the options for the host's secrets. The lines refer to each secret by its
     /// [`secret_variable`].
     pub connect: Vec<String>,
-    /// Commands to run before those: the one that puts a TLS key into the kernel's keyring.
+    /// Commands to run before connecting, which put a TLS key into the kernel's keyring.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub prepare: Vec<String>,
     /// The kinds of secrets that the host has.

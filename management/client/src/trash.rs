@@ -14,17 +14,17 @@ use crate::{Client, Error, PoolChange, Result, format_names, validate, view};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct TrashedVolume {
-    /// The name that it had.
+    /// The volume's name before the deletion.
     pub name: String,
-    /// The name that it has in the trash, which no other volume has.
+    /// The volume's unique name in the trash.
     pub entry: String,
     /// The name of its pool.
     pub pool: String,
     /// Its size.
     pub size_bytes: u64,
-    /// When it was deleted, in seconds since 1970.
+    /// When the volume was deleted, in seconds since 1970.
     pub deleted_at: u64,
-    /// From when on it is purged, as soon as it has no clones.
+    /// When the volume is purged, unless a clone still depends on the volume.
     pub purge_at: u64,
     /// The volumes that read from its snapshots.
     pub clones: Vec<String>,

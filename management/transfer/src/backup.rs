@@ -41,15 +41,15 @@ pub struct BackupInfo {
     pub size_bytes: Option<u64>,
     /// Whether the volume was encrypted.
     pub encrypted_volume: Option<bool>,
-    /// The backup that it was compared with.
+    /// The backup with which this backup was compared.
     pub parent: Option<String>,
     /// What was read from the volume.
     pub read_bytes: Option<u64>,
-    /// What it has added to the repository.
+    /// The data that this backup has added to the repository.
     pub added_bytes: Option<u64>,
     /// Its cluster, if that is recorded, and the start of its volume's UUID.
     pub origin: Option<String>,
-    /// Whether a schedule has made it.
+    /// Whether a schedule has made the backup.
     pub scheduled: bool,
 }
 

@@ -14,7 +14,7 @@ use super::control::Status;
 
 weft_proto::metrics! {
     ATTACHMENTS = "weft_adapter_attachments", Gauge, "", [],
-        "Volumes that are attached to this adapter. Only adapters export it.";
+        "Volumes that are attached to this adapter. Only adapters export this metric.";
     GUESTS = "weft_adapter_guests", Gauge, "", [],
         "Attachments of this adapter to which a virtual machine is connected.";
     WITHOUT_PATH = "weft_adapter_guests_without_path", Gauge, "", [],

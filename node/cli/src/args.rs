@@ -43,11 +43,11 @@ pub(crate) const ENVIRONMENT: [(&str, &str); 4] = [
     ("WEFT_CREDENTIAL", "Default for --credential"),
     (
         "XDG_CONFIG_HOME",
-        "Credentials are kept in weft/credentials under it; the default is ~/.config",
+        "Credentials are kept in its weft/credentials; the default is ~/.config",
     ),
     (
         "WEFT_LOG",
-        "Log level: error, warn, info, debug or trace, or a comma-separated list of MODULE=LEVEL",
+        "Log level: error, warn, info, debug or trace, or MODULE=LEVEL,...",
     ),
 ];
 
@@ -301,7 +301,7 @@ pub struct DemoArgs {
 fn help_footer() -> String {
     let mut footer = "Environment:".to_owned();
     for (name, meaning) in ENVIRONMENT {
-        footer += &format!("\n  {name:12}  {meaning}");
+        footer += &format!("\n  {name:15}  {meaning}");
     }
     footer += "\n\nExit codes:";
     for (exit, meaning) in Exit::ALL {

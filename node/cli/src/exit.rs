@@ -39,7 +39,7 @@ impl Exit {
         ),
         (
             Self::Refused,
-            "The cluster or agent refused the request, or a move, a deletion or a wait did not finish in time",
+            "The request was refused, or a move, a deletion or a wait did not finish in time",
         ),
         (
             Self::Unreachable,

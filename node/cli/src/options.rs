@@ -22,6 +22,7 @@ pub(crate) struct NewVolumeArgs {
     #[arg(long, value_name = "K+M", value_parser = parse_volume_geometry)]
     ec: Option<Geometry>,
     /// Allow --ec K+0 (RAID 0), for scratch data: the loss of any one of the volume's drives destroys the volume.
+    /// After a crash, damage to the last writes can return older data without an error.
     #[arg(long, requires = "ec")]
     no_redundancy: bool,
     /// Encrypt the volume's data on the drives. A clone of an encrypted volume is always encrypted.

@@ -81,6 +81,7 @@ pub(crate) enum VolumeCommand {
         #[arg(long, value_name = "K+M", value_parser = parse_volume_geometry)]
         ec: Option<Geometry>,
         /// Allow --ec K+0 (RAID 0), for scratch data: the loss of any one of the volume's drives destroys the volume.
+        /// After a crash, damage to the last writes can return older data without an error.
         #[arg(long, requires = "ec")]
         no_redundancy: bool,
         /// Logical block size that hosts see.
@@ -192,6 +193,7 @@ pub(crate) struct VolumeSetArgs {
     #[arg(long, value_name = "K+M", value_parser = parse_volume_geometry)]
     pub(crate) ec: Option<Geometry>,
     /// Allow --ec K+0 (RAID 0), for scratch data: the loss of any one of the volume's drives destroys the volume.
+    /// After a crash, damage to the last writes can return older data without an error.
     #[arg(long, requires = "ec")]
     pub(crate) no_redundancy: bool,
     /// Move the volume and its snapshots to this pool, in the background. Without --ec, the volume gets the pool's

@@ -95,7 +95,8 @@ struct NewPool {
     domain: Option<Domain>,
     /// Most shards of a stripe in one failure domain. Default: 1.
     shards_per_domain: Option<Shards>,
-    /// The classes of its drives. Default: all, but once it is in use no drive that is slower than those that it has.
+    /// The classes of the pool's drives. By default a pool takes all classes, but a pool in use takes no drive that is slower
+    /// than all its drives.
     #[serde(default)]
     classes: Vec<Class>,
     /// A pool of faster drives that takes the small writes and the page maps of its volumes.
@@ -130,7 +131,7 @@ struct Change {
     compression: Option<Codec>,
     /// For how long volumes that are deleted from now on can be brought back; 0 for not at all.
     trash_seconds: Option<Bounded<0, INTEGER_MAX>>,
-    /// The level of its failure domains. Stored data moves until it keeps the new rule.
+    /// The level of the pool's failure domains. Stored data moves until the data satisfies the new rule.
     domain: Option<Domain>,
     /// Most shards of a stripe in one failure domain.
     shards_per_domain: Option<Shards>,
@@ -148,7 +149,7 @@ struct Change {
     /// Remove its fast pool. The data there moves into this pool.
     #[serde(default)]
     no_fast_pool: bool,
-    /// Whether its volumes share equal blocks. If that is turned off, they copy them back.
+    /// Whether the pool's volumes share equal blocks. If this is turned off, the volumes copy the shared blocks back.
     dedup: Option<bool>,
     /// Go on even if a volume then survives fewer failures. Otherwise the refusal names the volumes.
     #[serde(default)]

@@ -24,91 +24,91 @@ const ASSESSED_VOLUMES_MAX: usize = 1000;
 
 weft_proto::metrics! {
     STATUS = "weft_health_status", Gauge, "", [],
-        "Verdict of `weft health`: 0 ok, 1 warning, 2 error. Only the leader exports it.";
+        "Verdict of `weft health`: 0 ok, 1 warning, 2 error. Only the leader exports this metric.";
     CHECK = "weft_health_check", Gauge, "", ["code", "severity", "subject"],
         "1 for each volume, drive, node or pool that a check of `weft health` names, up to 100 for each check. \
-         Only the leader exports it.";
+         Only the leader exports this metric.";
     VOLUMES = "weft_health_volumes", Gauge, "volumes", ["health"],
-        "Volumes by health: healthy, degraded, critical, unavailable or lost. Only the leader exports it.";
+        "Volumes by health: healthy, degraded, critical, unavailable or lost. Only the leader exports this metric.";
     RECOVERY_REMAINING = "weft_recovery_remaining_bytes", Gauge, "bytes", ["kind"],
         "Chunks that are left to move, by kind: rebuild, drain, reencode, rebalance, or waiting (on absent \
-         drives that are not out yet). Only the leader exports it.";
+         drives that are not out yet). Only the leader exports this metric.";
     RECOVERY_RATE = "weft_recovery_bytes_per_second", Gauge, "bytes per second", [],
-        "Rate at which all owners have moved chunks in the last five seconds. Only the leader exports it.";
+        "Rate at which all owners have moved chunks in the last five seconds. Only the leader exports this metric.";
     DRIVE_CONDITION = "weft_drive_condition", Gauge, "", ["drive", "condition"],
         "1 for each drive, with its condition as the cluster sees it: normal, slow, unreachable, absent, failed \
-         or node_down. Only the leader exports it.";
+         or node_down. Only the leader exports this metric.";
     DRIVE_LEAVING = "weft_drive_leaving", Gauge, "", ["drive"],
-        "1 if a drive is out, failed or being drained, otherwise 0. Only the leader exports it.";
+        "1 if a drive is out, failed or being drained, otherwise 0. Only the leader exports this metric.";
     DRIVE_DATA_MISSING = "weft_drive_data_missing", Gauge, "", ["drive"],
         "1 while a drive is missing and volumes have data on it that is not rebuilt yet, otherwise 0. Only the \
-         leader exports it.";
+         leader exports this metric.";
     POOL_TOTAL = "weft_pool_total_bytes", Gauge, "bytes", ["pool"],
-        "Data that hosts can store on a pool's drives in service, without parity. Only the leader exports it.";
+        "Data that hosts can store on a pool's drives in service, without parity. Only the leader exports this metric.";
     POOL_STORED = "weft_pool_stored_bytes", Gauge, "bytes", ["pool"],
-        "Data that hosts have stored in a pool, without parity. Only the leader exports it.";
+        "Data that hosts have stored in a pool, without parity. Only the leader exports this metric.";
     POOL_FREE = "weft_pool_free_bytes", Gauge, "bytes", ["pool"],
-        "Data that hosts can still add to a pool, without parity. Only the leader exports it.";
+        "Data that hosts can still add to a pool, without parity. Only the leader exports this metric.";
     POOL_OUTAGE = "weft_pool_outage_bytes", Gauge, "bytes", ["pool"],
-        "Data that hosts can go on overwriting in a pool while one server is down. Only the leader exports it.";
+        "Data that hosts can go on overwriting in a pool while one server is down. Only the leader exports this metric.";
     POOL_REBUILD_ROOM = "weft_pool_rebuild_room_bytes", Gauge, "bytes", ["pool"],
-        "The part of a pool's capacity that a rebuild would need. Only the leader exports it.";
+        "The part of a pool's capacity that a rebuild would need. Only the leader exports this metric.";
     POOL_PROVISIONED = "weft_pool_provisioned_bytes", Gauge, "bytes", ["pool"],
-        "Sum of the sizes of a pool's volumes. Only the leader exports it.";
+        "Sum of the sizes of a pool's volumes. Only the leader exports this metric.";
     POOL_TIER_FILL = "weft_pool_tier_fill_ratio", Gauge, "", ["pool", "tier"],
         "Share of the drives that is allocated, for a pool with a fast pool, by tier: fast or capacity. Only the leader \
-         exports it.";
+         exports this metric.";
     POOL_SHARED = "weft_pool_shared_bytes", Gauge, "bytes", ["pool"],
         "Space that a pool's shared blocks would take in their volumes, without parity. Overwriting them needs it again. \
-         Only the leader exports it, for pools with de-duplication.";
+         Only the leader exports this metric, for pools with de-duplication.";
     POOL_SAVED = "weft_pool_dedup_saved_bytes", Gauge, "bytes", ["pool"],
-        "Space that de-duplication saves in a pool, without parity. Only the leader exports it.";
+        "Space that de-duplication saves in a pool, without parity. Only the leader exports this metric.";
     VOLUME_HEALTH = "weft_volume_health", Gauge, "", ["volume"],
-        "Health of a volume: 0 healthy, 1 degraded, 2 critical, 3 unavailable, 4 lost. The leader exports it \
+        "Health of a volume: 0 healthy, 1 degraded, 2 critical, 3 unavailable, 4 lost. The leader exports this metric \
          for up to 1,000 volumes, the least healthy first.";
     VOLUME_SPARE = "weft_volume_failures_to_spare", Gauge, "failure domains", ["volume"],
-        "Further failure domains that a volume can lose. The leader exports it for up to 1,000 volumes, the \
+        "Further failure domains that a volume can lose. The leader exports this metric for up to 1,000 volumes, the \
          least healthy first.";
     MAY_FAIL = "weft_health_may_fail", Gauge, "failures", ["unit", "outcome"],
         "Further `servers` or `drives` that may fail with the data of every volume `intact`, or with every volume \
-         `served`. Only the leader exports it.";
+         `served`. Only the leader exports this metric.";
     CLOCK_OFFSET = "weft_node_clock_offset_seconds", Gauge, "seconds", ["server"],
-        "How far a node's clock is ahead of the cluster time, to within two seconds. Only the leader exports it.";
+        "How far a node's clock is ahead of the cluster time, to within two seconds. Only the leader exports this metric.";
     BACKUP_TIME = "weft_backup_newest_timestamp_seconds", Gauge, "seconds", ["volume", "repository"],
         "The time that a volume's newest scheduled backup holds, or 0 if it has none yet. The leader exports up to \
          1,000, the oldest first.";
     BACKUP_FAILING = "weft_backup_failing", Gauge, "", ["volume", "repository"],
         "1 if a volume's last scheduled backup or verification has failed, or its repository cannot be opened, \
-         otherwise 0. The leader exports it for the same volumes.";
+         otherwise 0. The leader exports this metric for the same volumes.";
     REPLICATION_LAG = "weft_replication_lag_seconds", Gauge, "seconds", ["replication"],
         "The age of a replication's recovery point, at the site of the replicas. The leader exports up to 1,000, the oldest \
          first. A replication has no series before its first copy has finished.";
     REPLICATION_LEFT = "weft_replication_left_bytes", Gauge, "bytes", ["replication"],
-        "The data that a replication's running cycle has left to copy. The leader exports it at the site of the replicas.";
+        "The data that a replication's running cycle has left to copy. The leader exports this metric at the site of the replicas.";
     REPLICATION_RATE = "weft_replication_bytes_per_second", Gauge, "bytes", ["replication"],
-        "The rate of a replication's running cycle, or 0 between cycles. The leader exports it at the site of the replicas.";
+        "The rate of a replication's running cycle, or 0 between cycles. The leader exports this metric at the site of the replicas.";
     HOST_COMMANDS = "weft_volume_host_commands_total", Counter, "commands", ["volume", "op"],
-        "Reads and writes that a volume completed since this agent took it over. An owner exports it for its \
+        "Reads and writes that a volume completed since this agent took it over. An owner exports this metric for its \
          250 oldest volumes.";
     HOST_BYTES = "weft_volume_host_bytes_total", Counter, "bytes", ["volume", "op"],
-        "Bytes of a volume's reads and writes. An owner exports it for its 250 oldest volumes.";
+        "Bytes of a volume's reads and writes. An owner exports this metric for its 250 oldest volumes.";
     HOST_SECONDS = "weft_volume_host_seconds_total", Counter, "seconds", ["volume", "op"],
-        "Sum of the latencies of a volume's reads and writes in its engine. An owner exports it for its 250 \
+        "Sum of the latencies of a volume's reads and writes in its engine. An owner exports this metric for its 250 \
          oldest volumes.";
     VOLUME_SIZE = "weft_volume_size_bytes", Gauge, "bytes", ["volume"],
-        "Size of a volume. An owner exports it for its 250 oldest volumes.";
+        "Size of a volume. An owner exports this metric for its 250 oldest volumes.";
     VOLUME_STORED = "weft_volume_stored_bytes", Gauge, "bytes", ["volume"],
         "Estimate of the data that hosts have stored in a volume, after compression and without parity. An owner \
-         exports it for its 250 oldest volumes.";
+         exports this metric for its 250 oldest volumes.";
     VOLUME_LOGICAL = "weft_volume_logical_bytes", Gauge, "bytes", ["volume"],
-        "Estimate of a volume's data before compression. An owner exports it for those of its 250 oldest volumes \
+        "Estimate of a volume's data before compression. An owner exports this metric for those of its 250 oldest volumes \
          that have had compression.";
     VOLUME_ALLOCATED = "weft_volume_allocated_bytes", Gauge, "bytes", ["volume"],
-        "Drive space of a volume, with parity and garbage. An owner exports it for its 250 oldest volumes.";
+        "Drive space of a volume, with parity and garbage. An owner exports this metric for its 250 oldest volumes.";
     VOLUME_SNAPSHOTS = "weft_volume_snapshots", Gauge, "snapshots", ["volume"],
-        "Snapshots of a volume that has had any. An owner exports it for its 250 oldest volumes.";
+        "Snapshots of a volume that has had any. An owner exports this metric for its 250 oldest volumes.";
     HOST_DELAYED = "weft_volume_delayed_commands_total", Counter, "commands", ["volume"],
-        "Commands that have waited for a volume's limit or share since this agent took it over. An owner exports it for \
+        "Commands that have waited for a volume's limit or share since this agent took it over. An owner exports this metric for \
          its 250 oldest volumes, once one has waited or a limit is set.";
     SHUT_DOWN = "weft_cluster_shut_down", Gauge, "", [],
         "1 if the cluster is shut down by this agent's last map, otherwise 0. The alerts about missing agents are silent then.";
