@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -122,3 +123,9 @@ def running(network):
             cluster.kill(number)
         logs = [line for log in cluster.directory.glob("*/log") for line in log.read_text().splitlines()]
         assert not ended and not [line for line in logs if "panicked at" in line], "\n".join(logs[-60:])
+
+
+def matches(shown, printed):
+    """Compares output with a sample in the manual, in which `…` varies. Ignores the widths of columns."""
+    pattern = ".*".join(re.escape(re.sub(" +", " ", part)) for part in shown.strip().split("…"))
+    return re.fullmatch(pattern, re.sub(" +", " ", printed.strip()), re.S)

@@ -6,10 +6,10 @@ import signal
 import subprocess
 
 import requests
-from conftest import PROGRAM, TOP, wait_until
+from conftest import PROGRAM, TOP, matches, wait_until
 
 # A reader repeats these commands until the cluster has caught up.
-REPEATED = ("weft init", "weft status", "weft health", "weft volume list")
+REPEATED = ("weft status", "weft health", "weft volume list")
 
 
 def steps(page):
@@ -17,12 +17,6 @@ def steps(page):
         for step in re.split(r"^\$ ", block, flags=re.M)[1:]:
             command, _, output = step.partition("\n")
             yield command, output
-
-
-def matches(shown, printed):
-    """Ignores the widths of columns."""
-    pattern = ".*".join(re.escape(re.sub(" +", " ", part)) for part in shown.strip().split("…"))
-    return re.fullmatch(pattern, re.sub(" +", " ", printed.strip()), re.S)
 
 
 def test_the_first_steps_print_what_the_page_shows(tmp_path):

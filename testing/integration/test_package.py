@@ -10,7 +10,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from conftest import PROGRAM, TOP, run, wait_until
+from conftest import PROGRAM, TOP, matches, run, wait_until
 
 SYSTEM = TOP / "build/debian"
 
@@ -86,9 +86,9 @@ def test_the_manual_leads_from_nothing_to_a_mounted_volume(package, tmp_path):
             for line in on_each:
                 server.shell(line.replace("10.0.0.1", f"10.0.0.{number}"))
         first, second, third = servers
-        for line in on_first:
-            first.shell(line)
+        printed = "".join(first.shell(line) for line in on_first)
         cleanup.callback(first.shell, "weft volume unmount data /mnt/data")
+        assert matches(re.search(r"```text\n(.*?)```", manual, re.S)[1], printed), printed
         first.shell("cp /usr/bin/weft /mnt/data/ && sync /mnt/data/weft")
 
         for service in ("weft", "weft-adapter"):
