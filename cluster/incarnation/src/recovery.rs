@@ -274,6 +274,7 @@ fn attempt<'a>(
         returned::record_absence(&mut topology, &next, &findings, &chosen);
         check_stores(&chosen, &mut findings);
         check_bases(&chosen, &mut findings);
+        returned::check_rewinds_together(&mut chosen, &mut findings);
         let doubtful = findings
             .iter()
             .find(|finding| matches!(finding.verdict, Verdict::Doubtful | Verdict::Lost));

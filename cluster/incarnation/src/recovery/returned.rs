@@ -131,7 +131,7 @@ pub(super) async fn review(
             let vanishing = match vanishing_snapshots(&present, &former.unwrap_or_default(), clones) {
                 Ok(names) => names,
                 Err(obstacle) => {
-                    newest.doubts.push(format!("it cannot be rewound: {obstacle}"));
+                    newest.doubts.push(obstacle);
                     return newest;
                 }
             };
@@ -151,7 +151,9 @@ pub(super) async fn review(
             rewound
         }
         Err(reason) => {
-            newest.doubts.push(format!("it cannot be rewound: {reason}"));
+            newest
+                .doubts
+                .push(format!("its earlier contents cannot be read: {reason}"));
             newest
         }
     }
@@ -183,6 +185,49 @@ fn vanishing_snapshots<'a>(
         }
     }
     Ok(vanishing.map(|snapshot| snapshot.name.clone()).collect())
+}
+
+/// Cancels each rewind that would leave a volume without the snapshot that the volume reads from its base or store.
+pub(super) fn check_rewinds_together(chosen: &mut BTreeMap<VolumeId, Chosen>, findings: &mut [Finding]) {
+    let mut obstacles: BTreeMap<VolumeId, Vec<String>> = BTreeMap::new();
+    for (id, reader) in chosen.iter() {
+        for base in reader.record.services.bases() {
+            let Some(source) = chosen.get(&base.volume) else {
+                continue;
+            };
+            let mut snapshots = source.record.services.snapshots.values();
+            if snapshots.any(|snapshot| snapshot.uuid == base.uuid) {
+                continue;
+            }
+            let (volume, obstacle) = match (reader.newest.is_rewound, source.newest.is_rewound) {
+                (true, false) => (
+                    *id,
+                    format!(
+                        "its earlier contents need the earlier contents of {0}; add `--rewind {0}`",
+                        source.name
+                    ),
+                ),
+                (false, true) => (
+                    base.volume,
+                    format!(
+                        "{0} needs its present contents; add `--rewind {0}`, or back up and delete {0} first",
+                        reader.name
+                    ),
+                ),
+                _ => continue,
+            };
+            obstacles.entry(volume).or_default().push(obstacle);
+        }
+    }
+    for finding in findings {
+        if let Some(mut notes) = obstacles.remove(&finding.id)
+            && let Some(volume) = chosen.get_mut(&finding.id)
+        {
+            notes.dedup();
+            finding.notes = notes;
+            volume.newest.is_rewound = false;
+        }
+    }
 }
 
 /// Records the drives that this recovery lacks, and drops the records that no later recovery needs.

@@ -111,3 +111,43 @@ fn a_volume_that_was_served_without_a_returned_server_is_rewound_only_on_request
     expect(&agents, &subnqn, 0..16, 1);
     assert!(agents.panics().unwrap().is_empty());
 }
+
+#[test]
+#[ignore = ".ci/full slow"]
+fn a_store_and_its_members_are_rewound_only_together() {
+    let folder = folder();
+    let mut agents = agents(folder.path(), 0, 256);
+    for drives in [2, 2, 0] {
+        agents.set_drives(drives);
+        agents.add().unwrap();
+    }
+    agents.form(3).unwrap();
+    run(&agents, "pool set default --ec 1+1 --dedup on");
+    let subnqns = ["a", "b"].map(|name| volume_with(&agents, name, "16MiB", "1+1"));
+    let share = |agents: &Agents, seed| {
+        subnqns
+            .iter()
+            .for_each(|subnqn| write(agents, subnqn, 0..32, seed));
+        // The second pass deletes the store's earlier snapshots.
+        (0..2).for_each(|_| _ = run(agents, "dedup start --wait"));
+    };
+    share(&agents, 1);
+    assert_eq!(recover_from(&mut agents, &[0, 2]).0, 0);
+    run(&agents, "scrub start");
+    share(&agents, 2);
+
+    start(&mut agents, 1);
+    let rewind = "recover --yes --accept-loss --rewind";
+    let store = "dedup-store.default";
+    expect_refusal(&agents, &format!("{rewind} {store}"), 4, "add `--rewind b`");
+    expect_refusal(
+        &agents,
+        &format!("{rewind} a"),
+        4,
+        &format!("add `--rewind {store}`"),
+    );
+    subnqns
+        .iter()
+        .for_each(|subnqn| expect(&agents, subnqn, 0..32, 2));
+    assert!(agents.panics().unwrap().is_empty());
+}
