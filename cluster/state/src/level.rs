@@ -315,7 +315,7 @@ impl Command {
                 Feature::Replication.level()
             }
             Self::Surrender { .. } => Feature::Surrender.level(),
-            Self::RecordScrub { progress, .. } if progress.unverified_bytes > 0 => Feature::PartialScrub.level(),
+            Self::RecordScrub { progress, .. } if progress.unverified_bytes > 0 || progress.postponed > 0 => Feature::PartialScrub.level(),
             Self::Salvage(command) if command.names_snapshots() => Feature::DamagedSnapshots.level(),
             Self::Authored(..) => Feature::Authors.level(),
             Self::Shutdown(_) => Feature::Shutdown.level(),

@@ -43,6 +43,14 @@ impl ScrubState {
         self.unrepaired() > 0
     }
 
+    /// Returns the damaged shards whose repair waits for missing drives.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn postponed(&self) -> u64 {
+        let passes = self.partial.iter().chain(&self.running);
+        passes.map(|pass| pass.progress.postponed).max().unwrap_or(0)
+    }
+
     /// Returns the latest pass that has ended, complete or not.
     #[doc(hidden)]
     #[must_use]
@@ -107,6 +115,9 @@ pub struct ScrubProgress {
     /// Drive space that could not be verified, because drives are missing. Absent if 0. Level 8.
     #[serde(skip_serializing_if = "is_zero")]
     pub unverified_bytes: u64,
+    /// Damaged shards whose repair waits for the missing drives. Absent if 0. Level 8.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub postponed: u64,
 }
 
 impl ScrubProgress {
@@ -120,8 +131,8 @@ impl ScrubProgress {
     }
 }
 
-fn is_zero(bytes: &u64) -> bool {
-    *bytes == 0
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 impl ClusterState {

@@ -130,7 +130,7 @@ fn shortfalls(volumes: &[ScrubStatus]) -> Vec<String> {
         let names = Vec::from_iter(affected.map(|volume| volume.volume.as_str()));
         (!names.is_empty()).then(|| names.join(", "))
     };
-    let damaged = names(|volume| volume.scrub.has_unrepaired())
+    let damaged = names(|volume| volume.scrub.has_unrepaired() || volume.scrub.postponed() > 0)
         .map(|names| format!("damage remains unrepaired in {names}; see `weft health`"));
     let partial = names(|volume| volume.scrub.partial.is_some()).map(|names| {
         format!(
@@ -177,7 +177,7 @@ fn row(status: &ScrubStatus) -> Vec<String> {
         or_dash(last.map(|pass| format_bytes(pass.progress.verified_bytes))),
         or_dash(last.map(|pass| format_bytes(pass.progress.unverified_bytes))),
         or_dash(last.map(|pass| pass.progress.repaired)),
-        or_dash(last.map(|_| status.scrub.unrepaired())),
+        or_dash(last.map(|_| status.scrub.unrepaired() + status.scrub.postponed())),
         or_dash(running),
     ]
 }

@@ -64,6 +64,8 @@ impl Starts {
 /// The part of a band that lies on unreachable drives.
 struct Unverified {
     bytes: u64,
+    /// The damaged shards on the other drives that are not repaired.
+    damaged: u64,
     /// The value of [`Pass::rounds`] at the first attempt.
     since_round: u32,
 }
@@ -112,6 +114,7 @@ impl Pass {
                 verified_bytes: pass.progress.total_bytes().saturating_sub(remaining_bytes),
                 remaining_bytes,
                 unverified_bytes: 0,
+                postponed: 0,
                 ..pass.progress
             },
             queue: ahead.keys().copied().collect(),
@@ -147,6 +150,7 @@ impl Pass {
         let mut progress = self.progress;
         if !may_be_partial {
             progress.remaining_bytes += std::mem::take(&mut progress.unverified_bytes);
+            progress.postponed = 0;
         }
         (progress, self.is_finished() && progress.remaining_bytes == 0)
     }
@@ -202,7 +206,7 @@ impl Pass {
         self.read_bytes += scrubbed.read_bytes;
         self.progress.repaired += scrubbed.repaired;
         if scrubbed.is_complete || scrubbed.unreachable_bytes > 0 {
-            self.count_bytes(band, scrubbed.unreachable_bytes);
+            self.count_attempt(band, scrubbed);
         }
         if !scrubbed.is_complete {
             // Drives that return may make its damage repairable.
@@ -218,23 +222,37 @@ impl Pass {
         }
     }
 
-    /// Counts `band` as verified except for `unreachable_bytes`, in place of any earlier attempt.
-    fn count_bytes(&mut self, band: BandId, unreachable_bytes: u64) {
+    /// Counts `band` as verified except on unreachable drives, in place of any earlier attempt.
+    fn count_attempt(&mut self, band: BandId, scrubbed: &Scrubbed) {
         let band_bytes = self.ahead[&band];
         let earlier = self.unverified.remove(&band);
         let progress = &mut self.progress;
         if let Some(earlier) = &earlier {
             progress.unverified_bytes -= earlier.bytes;
+            progress.postponed -= earlier.damaged;
             progress.verified_bytes -= band_bytes - earlier.bytes;
         } else {
             progress.remaining_bytes -= band_bytes;
         }
-        let bytes = unreachable_bytes.min(band_bytes);
+        let bytes = scrubbed.unreachable_bytes.min(band_bytes);
         progress.unverified_bytes += bytes;
         progress.verified_bytes += band_bytes - bytes;
         if bytes > 0 {
             let since_round = earlier.map_or(self.rounds, |earlier| earlier.since_round);
-            self.unverified.insert(band, Unverified { bytes, since_round });
+            let damaged = scrubbed
+                .damaged
+                .values()
+                .sum::<u64>()
+                .saturating_sub(scrubbed.repaired);
+            progress.postponed += damaged;
+            self.unverified.insert(
+                band,
+                Unverified {
+                    bytes,
+                    damaged,
+                    since_round,
+                },
+            );
         }
     }
 }
@@ -383,6 +401,26 @@ mod tests {
         assert_eq!(pass.progress.verified_bytes, 3 * BAND_BYTES - BAND_BYTES / 3);
         run(&mut pass, 2);
         assert_complete(&pass);
+    }
+
+    #[test]
+    fn damage_counts_as_postponed_until_the_missing_drive_is_back() {
+        let now = Timestamp(0);
+        let mut pass = resume(now, &started(Origin::Operator, 1));
+        for (is_complete, repaired, postponed) in [(false, 1, 2), (false, 0, 3), (true, 3, 0)] {
+            let band = pass.next_band(now, |_| true).unwrap();
+            let result = Scrubbed {
+                damaged: [(weft_proto::id::DriveId(1), 3)].into(),
+                repaired,
+                ..scrubbed(is_complete)
+            };
+            pass.band_ended(band, &result);
+            assert_eq!(
+                (pass.progress.postponed, pass.progress.unrepaired),
+                (postponed, 0)
+            );
+            assert_eq!(pass.record(false).0.postponed, 0);
+        }
     }
 
     #[test]

@@ -571,8 +571,12 @@ impl Subject<'_> {
             return;
         };
         let (repaired, unrepaired) = (pass.progress.repaired, pass.progress.unrepaired);
-        if repaired > 0 || unrepaired > 0 {
-            let found = format!("damaged shards: {repaired} repaired, {unrepaired} not repaired");
+        let postponed = pass.progress.postponed;
+        if repaired > 0 || unrepaired > 0 || postponed > 0 {
+            let mut found = format!("damaged shards: {repaired} repaired, {unrepaired} not repaired");
+            if postponed > 0 {
+                found += &format!(", {postponed} waiting for missing drives");
+            }
             self.add("scrub_found_damage", format!("was scrubbed; {found}"));
         } else if pass.by == Origin::Operator {
             let predicate = if new.partial.is_some() {

@@ -494,8 +494,9 @@ impl Assessed<'_> {
                     shards => format!("drives, at most {shards} in each {}", limit.level),
                 };
                 let cause = format!(
-                    "{geometry} needs {} {needed}, and {usable} are usable",
-                    geometry.n()
+                    "{geometry} needs {} {needed}, and {usable} {} usable",
+                    geometry.n(),
+                    if usable == 1 { "is" } else { "are" }
                 );
                 let remedy = format!(
                     "bring back or replace the missing drives (`weft drive add`), or add {unit} to pool {}",
@@ -599,6 +600,10 @@ impl Assessed<'_> {
                 )
             };
             found.add(Code::DataDamaged, Severity::Error, name, &detail, &action);
+        } else if scrub.postponed() > 0 {
+            let detail = format!("damaged shards: {}", scrub.postponed());
+            let action = "bring back the missing drives, and do not erase, replace or remove them: the repair needs their data";
+            found.add(Code::DataDamaged, Severity::Error, name, &detail, action);
         }
         if scrub.is_unverified {
             let detail = "may tolerate fewer failures than shown";
