@@ -3,7 +3,7 @@
 use weft_proto::band::Geometry;
 use weft_state::capacity::recommended_geometry;
 use weft_state::command::Refusal;
-use weft_state::map::{DomainLevel, Pool};
+use weft_state::map::{DomainLevel, Drive, Pool};
 use weft_state::model::Operation;
 use weft_state::rule::EXPOSED_SERVERS_MAX;
 use weft_state::{ClusterMap, Feature};
@@ -35,21 +35,28 @@ fn describe(refusal: &Refusal, map: &ClusterMap) -> Error {
             volumes,
         } => {
             let name = view::node_name(map, *node);
-            let is_up = map.nodes.get(node).is_some_and(view::node_is_up);
+            let found = map.nodes.get(node);
+            let is_up = found.is_some_and(view::node_is_up);
+            let own = found.map_or_else(Vec::new, |node| map.drives_at(node));
             Error::refused(format!(
                 "node {name} still has {} with data and owns {}",
                 format_count(*drives, "drive"),
                 format_count(*volumes, "volume")
             ))
-            .with_hint(how_to_empty("node", &name, is_up))
+            .with_hint(how_to_empty(map, "node", &name, &own, is_up))
         }
         Refusal::DriveInUse { drive, used_mib } => {
             let found = map.drives.get(drive);
             let name = found.map_or_else(|| drive.to_string(), |drive| drive.name.clone());
             let in_service = found.is_some_and(|drive| map.in_service(drive));
             let size = format_bytes(*used_mib << 20);
-            Error::refused(format!("drive {name} holds {size} of volume data"))
-                .with_hint(how_to_empty("drive", &name, in_service))
+            Error::refused(format!("drive {name} holds {size} of volume data")).with_hint(how_to_empty(
+                map,
+                "drive",
+                &name,
+                found.as_slice(),
+                in_service,
+            ))
         }
         Refusal::PoolInUse { pool, .. } => {
             pool_in_use(map, pool).unwrap_or_else(|| Error::refused(refusal.to_string()))
@@ -122,13 +129,19 @@ impl From<Refusal> for Error {
 }
 
 /// The hint for a node or drive that cannot be removed yet.
-fn how_to_empty(noun: &str, name: &str, works: bool) -> String {
-    if works {
+fn how_to_empty(map: &ClusterMap, noun: &str, name: &str, drives: &[&Drive], works: bool) -> String {
+    let step = if !drives.is_empty() && drives.iter().all(|drive| drive.is_leaving()) {
+        "wait until the data has moved; `weft rebuild watch` shows the progress".to_owned()
+    } else if works {
         format!("run `weft {noun} drain {name} --wait` first")
     } else {
         format!(
             "if it will not return, run `weft {noun} out {name}` and wait for the rebuild with `weft rebuild watch`"
         )
+    };
+    match map.missing_spare(drives) {
+        Some(spare) => format!("{spare}; then {step}"),
+        None => step,
     }
 }
 

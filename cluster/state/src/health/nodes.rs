@@ -25,15 +25,19 @@ fn status<'a>(node: &Node, reports: &'a Reports) -> Option<&'a AgentStatus> {
     reports.get(&node.id).map(|report| &report.agent)
 }
 
-fn check_down(outage: Outage<'_>, node: &Node, reports: &Reports, found: &mut Findings) {
+fn agent_runs(node: &Node, reports: &Reports) -> bool {
+    let mut links = reports.values().filter_map(|report| report.links.get(&node.id));
+    links.any(Link::has_only_control)
+}
+
+fn advice_for_down(outage: Outage<'_>, node: &Node, reports: &Reports) -> String {
     let name = &node.name;
     let drives = outage.map.drives_at(node);
-    let mut links = reports.values().filter_map(|report| report.links.get(&node.id));
-    let runs = links.any(Link::has_only_control);
+    let runs = agent_runs(node, reports);
     // A server that is off refuses connections or is silent, too.
     let fault =
         first_fault(reports, node.id).filter(|fault| runs || fault.symptom == Symptom::LargeFramesLost);
-    let action = match fault {
+    match fault {
         Some(fault) => fault.advice(name),
         None if let Some(advice) = outage.advice_after_recovery(&drives) => advice,
         None if node.maintenance_until.is_some() && !outage.is_needed(&drives) => {
@@ -45,18 +49,28 @@ fn check_down(outage: Outage<'_>, node: &Node, reports: &Reports, found: &mut Fi
             "start the agent on {name}, or check its network if the agent runs; {}",
             outage.unless_it_returns("node", name, &drives)
         ),
-    };
-    let detail = if runs { "its control port is open" } else { "" };
-    found.add(Code::NodeDown, Severity::Warning, name, detail, &action);
+    }
 }
 
 pub(super) fn check_nodes(outage: Outage<'_>, reports: &Reports, unix_now: u64, found: &mut Findings) {
     let nodes = outage.map.nodes.values();
     let mut down = Vec::from_iter(nodes.clone().filter(|node| node.state == NodeState::Down));
     // A check has the action of its first subject.
-    down.sort_by_cached_key(|node| !outage.is_needed(&outage.map.drives_at(node)));
-    for node in down {
-        check_down(outage, node, reports, found);
+    let is_needed = |node: &Node| outage.is_needed(&outage.map.drives_at(node));
+    down.sort_by_cached_key(|node| (!is_needed(node), node.maintenance_until.is_some()));
+    let needed = Vec::from_iter(down.iter().filter(|node| is_needed(node)).map(|node| &*node.name));
+    for node in &down {
+        let mut action = advice_for_down(outage, node, reports);
+        let others = Vec::from_iter(needed.iter().copied().filter(|name| *name != node.name));
+        if !others.is_empty() {
+            action += &format!("; volumes also need the data on {}", list(others));
+        }
+        let detail = if agent_runs(node, reports) {
+            "its control port is open"
+        } else {
+            ""
+        };
+        found.add(Code::NodeDown, Severity::Warning, &node.name, detail, &action);
     }
     for node in nodes {
         let name = &node.name;

@@ -84,9 +84,14 @@ impl Outage<'_> {
             .find(|drive| self.map.was_absent_at_recovery(drive.id))?;
         let name = &absent.name;
         (self.is_needed(drives) || self.map.awaits_absent_drives()).then(|| {
+            let rebuild = match self.map.missing_spare(drives) {
+                _ if self.is_empty(drives) => String::new(),
+                Some(spare) => format!(" and the data is rebuilt; for the rebuild, {spare}"),
+                None => " and the data is rebuilt".to_owned(),
+            };
             format!(
                 "{name} was missing at the recovery; if the drive still has its data, {RECOVER_AGAIN}; otherwise run `weft \
-                 drive remove {name}` once no volume is lost"
+                 drive remove {name}` once no volume is lost{rebuild}"
             )
         })
     }
@@ -108,8 +113,8 @@ impl ClusterMap {
     pub fn missing_spare(&self, drives: &[&Drive]) -> Option<String> {
         let pools = self.pools.values();
         let mut pools = pools.filter(|pool| drives.iter().any(|drive| pool.uses(drive)));
-        let pool = pools.find(|pool| {
-            let others = self.staying_drives(pool);
+        let lacks_domains = |pool: &Pool, returning: Option<&Drive>| {
+            let others = self.staying_drives(pool).chain(returning);
             let others = self.spread(
                 pool,
                 others.filter(|other| drives.iter().all(|drive| drive.id != other.id)),
@@ -121,9 +126,19 @@ impl ClusterMap {
                 seen.extend(is_new.then_some(geometry));
                 is_new && others.columns(self.loosest_limit(pool, geometry)) < usize::from(geometry.n())
             })
-        })?;
+        };
+        let pool = pools.find(|pool| lacks_domains(pool, None))?;
         let is_home_up = drives.iter().all(|drive| self.is_home_up(drive));
+        let mut out = self.drives.values().filter(|drive| {
+            pool.uses(drive)
+                && self.in_service(drive)
+                && drive.out == Some(Origin::Operator)
+                && drive.draining.is_none()
+        });
         let addition = match (drives, pool.domain) {
+            _ if let Some(drive) = out.find(|drive| !lacks_domains(pool, Some(drive))) => {
+                format!("run `weft drive in {}`, or add a drive", drive.name)
+            }
             ([drive], _) if is_home_up => match self.home_node(drive) {
                 Some(node) => format!("add a drive to {} (`weft drive add`)", node.name),
                 None => "add a drive (`weft drive add`)".to_owned(),
