@@ -23,15 +23,21 @@ impl Session {
 /// Formats the verdict, each cause with its consequences and its action, and what single agents know.
 pub(super) fn health_text(health: &HealthReport) -> String {
     let mut text = format!("health   {}\n", health.status.label());
-    // No margin is left to state once data is lost or unavailable.
-    let is_down = |code: &str| {
-        [Code::VolumeLost, Code::VolumeUnavailable]
-            .iter()
-            .any(|down| down.label() == code)
+    // No margin is left once data is lost or unavailable, and the margin is unknown while shards are outdated or damaged.
+    let hides_margin = |code: &str| {
+        [
+            Code::VolumeLost,
+            Code::VolumeUnavailable,
+            Code::DriveOutdated,
+            Code::VolumeUnverified,
+            Code::DataDamaged,
+        ]
+        .iter()
+        .any(|hiding| hiding.label() == code)
     };
     let may_fail = health
         .may_fail
-        .filter(|_| !health.checks.iter().any(|check| is_down(&check.code)));
+        .filter(|_| !health.checks.iter().any(|check| hides_margin(&check.code)));
     text.extend(may_fail.map(|tolerance| format!("may fail {tolerance}\n")));
     let groups = CheckGroup::of(&health.checks);
     text.extend(groups.iter().map(|group| format!("\n{}", group_text(group, ""))));
