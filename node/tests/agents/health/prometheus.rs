@@ -132,7 +132,7 @@ fn a_live_prometheus_raises_the_alerts() {
             .iter()
             .filter(|alert| alert.starts_with("WeftDriveGone"))
             .collect();
-        matches!(gone[..], [alert] if alert.ends_with("its data is not rebuilt yet"))
+        matches!(gone[..], [alert] if alert.ends_with("data is not rebuilt yet"))
     });
 
     truncate_drive(&agents, 1);

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use weft_auth::Keys;
-use weft_block::Device;
+use weft_block::{BlockError, Device};
 use weft_initiator::{Controller, Keyring};
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
@@ -70,6 +70,13 @@ fn a_detach_and_the_next_attach_wait_for_a_paused_owner() {
         write_chunk(&old, 0, 2).await.unwrap_err();
         attach(&agents, "v");
         let (_controller, new) = associate(&agents, 3, &subnqn, &[]).await;
+        // The owner's lease has run out during the pause. A host retries until the lease is renewed.
+        for _ in 0..600 {
+            if !matches!(write_chunk(&new, 1, 1).await, Err(BlockError::NotReady)) {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
         expect_chunk(&new, 0, 1).await;
     });
 }

@@ -152,6 +152,7 @@ fn every_caller_without_the_right_is_refused_logged_and_counted() {
         "Recover",
         "Examine",
     ];
+    let replication = ["ListPoint", "ReadPoint", "ShowPeer"];
     let members = [
         "Session",
         "Report",
@@ -160,6 +161,7 @@ fn every_caller_without_the_right_is_refused_logged_and_counted() {
         "PreVote",
         "TransferLeader",
         "InstallSnapshot",
+        "Greet",
     ];
     let table = [
         ("a stranger", Identity::default(), "no_certificate", vec![]),
@@ -184,13 +186,13 @@ fn every_caller_without_the_right_is_refused_logged_and_counted() {
             "a node",
             node.clone(),
             "wrong_name",
-            [&public[..], &members, &blocks].concat(),
+            [&public[..], &members, &blocks, &["WriteReplica"]].concat(),
         ),
         (
             "an administrator",
             administrator.clone(),
             "forbidden",
-            [&public[..], &admin, &contents].concat(),
+            [&public[..], &admin, &contents, &replication].concat(),
         ),
     ];
     // What this method allows depends on the request, and is tried below.
