@@ -8,7 +8,6 @@ use weft_state::adapters::ManagedAdapter;
 use weft_state::command::NewVolume;
 use weft_state::labels::Selector;
 use weft_state::map::Volume;
-use weft_state::security::authors::Author;
 use weft_state::services::{
     BackupCommand, BackupSchedule, BackupScope, FillCommand, HoldCommand, LabelCommand, NewSnapshot,
     Retention, ServiceCommand,
@@ -135,17 +134,6 @@ pub(crate) fn commands(last: &Volume, level: Level) -> anyhow::Result<Vec<Comman
         }
         .into(),
     ];
-    if level.supports(Feature::Authors) {
-        let schedule = ServiceCommand::SetSchedule {
-            volume: last.id,
-            every_seconds: 7 * 86_400,
-            keep: 4,
-        };
-        commands.push(Command::Authored(
-            Author::Administrator,
-            Box::new(schedule.into()),
-        ));
-    }
     if level.supports(Feature::Replication) {
         // The commands above have given `last` a snapshot.
         let mut primary = last.clone();

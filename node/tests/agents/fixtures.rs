@@ -251,6 +251,9 @@ fn a_cluster_of_level_8_opens() {
     opens_takes_writes_and_restarts(8, |agents| {
         let gap = gap_of_clone(agents);
         assert_eq!([&gap["cause"], &gap["state"]], ["plain_base", "declined"]);
+        let map = crate::common::cluster_map(agents).unwrap();
+        let pin = weft_state::security::authors::Setting::Pin;
+        assert!(map.volume_named("wide").unwrap().is_administrators(pin));
         let primary = run(agents, "replication status wide");
         assert_eq!(primary["recovery_point"]["name"], "point-000000000001");
         assert_eq!(run(agents, "replication status standby")["role"], "replica");
