@@ -129,11 +129,17 @@ fn a_store_and_its_members_are_rewound_only_together() {
             .iter()
             .for_each(|subnqn| write(agents, subnqn, 0..32, seed));
         // The second pass deletes the store's earlier snapshots.
-        (0..2).for_each(|_| _ = run(agents, "dedup start --wait"));
+        (0..2).for_each(|_| _ = run(agents, "dedup start --wait --timeout 2m"));
     };
     share(&agents, 1);
     assert_eq!(recover_from(&mut agents, &[0, 2]).0, 0);
-    run(&agents, "scrub start");
+    // Blocks are shared again only once the store has its redundancy back.
+    agents.set_drives(2);
+    let added = agents.add().unwrap();
+    run(
+        &agents,
+        &format!("join --agent {}", agents.control_addresses()[added]),
+    );
     share(&agents, 2);
 
     start(&mut agents, 1);

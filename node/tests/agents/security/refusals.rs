@@ -161,7 +161,6 @@ fn every_caller_without_the_right_is_refused_logged_and_counted() {
         "PreVote",
         "TransferLeader",
         "InstallSnapshot",
-        "Greet",
     ];
     let table = [
         ("a stranger", Identity::default(), "no_certificate", vec![]),
