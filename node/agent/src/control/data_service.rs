@@ -266,6 +266,12 @@ fn running_filters(shard: &Shard, volume: &Volume) -> Result<Option<Rc<VolumeFil
     }
 }
 
+/// Returns the volume's live contents, above its filters.
+fn live_device(shard: &Shard, engine: &Engine, volume: &Volume) -> Result<Device, Status> {
+    let filters = running_filters(shard, volume)?;
+    Ok(filters::above(filters.as_ref(), Rc::new(engine.clone()), false))
+}
+
 fn of_block_error(error: BlockError) -> Status {
     match error {
         BlockError::Unrecovered { start } => Status::data_loss(match start.0.checked_mul(BLOCK) {
@@ -398,11 +404,7 @@ impl Data for DataService {
             engine
                 .check_room_for_copy()
                 .map_err(|error| Status::failed_precondition(error.to_string()))?;
-            let device = filters::above(
-                running_filters(shard, volume)?.as_ref(),
-                Rc::new(engine.clone()),
-                false,
-            );
+            let device = live_device(shard, &engine, volume)?;
             let written = device.write(range.start, &[request.data.into()], Durability::Durable);
             Ok(async move {
                 written.await.map_err(of_block_error)?;

@@ -1,7 +1,5 @@
 //! The calls of replication: a source lists and reads its points, and a replica takes the runner's writes.
 
-use std::rc::Rc;
-
 use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use tonic::{Request, Response, Status};
@@ -20,7 +18,7 @@ use weft_state::map::Volume;
 use weft_state::services::replication::PointId;
 use weft_volume::engine::Engine;
 
-use super::{BLOCK, DataService, blocks, check_readable, of_block_error, running_filters};
+use super::{BLOCK, DataService, blocks, check_readable, live_device, of_block_error, running_filters};
 use crate::data::Shard;
 use crate::filters;
 
@@ -181,11 +179,7 @@ impl DataService {
                     .map_err(|error| Status::failed_precondition(error.to_string()))?;
             }
             // The writes get their sequences in the same step as the check of the writer.
-            let device = filters::above(
-                running_filters(shard, volume)?.as_ref(),
-                Rc::new(engine.clone()),
-                false,
-            );
+            let device = live_device(shard, &engine, volume)?;
             let data = Bytes::from(extents.data);
             let mut start = 0;
             let mut writes = Vec::from_iter((!zeroes.is_empty()).then(|| device.deallocate(zeroes)));
