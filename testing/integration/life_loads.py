@@ -70,7 +70,7 @@ class Load:
         self.error = None
         self.stopping = threading.Event()
         self.thread = None
-        site.cleanup.callback(self.stopping.set)
+        site.cleanup.callback(self.abandon)
         descriptor = self.open()
         for first in range(0, BLOCKS, 256):
             self.write(descriptor, first, 256)
@@ -114,6 +114,12 @@ class Load:
         self.stopping.set()
         wait_until(lambda: not self.thread.is_alive())
         assert not self.error, f"volume {self.mount.volume}: {self.error!r}"
+
+    def abandon(self):
+        """Closes the file after a failure of the story, so that the volume can be unmounted."""
+        self.stopping.set()
+        if self.thread:
+            self.thread.join(60)
 
     def check(self):
         """Waits for further operations, and then reads everything."""
