@@ -156,6 +156,9 @@ class Database:
         self.guest.shell("for controller in $former; do nvme disconnect -d $controller; done")
         self.guest.shell(f"[ $(cat /sys/class/nvme/*/tls_key | grep -c '[1-9a-f]') = {len(site.servers)} ]")
 
+    def disconnect(self):
+        self.guest.shell("nvme disconnect-all")
+
     def remove_path(self, address):
         self.guest.shell(f"path=$(grep -l traddr={address}, /sys/class/nvme/*/address)")
         self.guest.shell("echo 1 > $(dirname $path)/delete_controller")

@@ -7,6 +7,7 @@ import time
 # No step of the story justifies these, not even for a moment.
 NEVER = {"volume_lost", "data_damaged", "blocks_lost", "pool_full", "metadata_outdated", "task_failed", "volume_locked"}
 UNAVAILABLE = {"volume_unavailable", "store_unavailable"}
+SEVERE = ("warning", "error")
 EXIT_CODES = {"ok": 0, "warning": 1, "error": 2}
 
 
@@ -26,9 +27,14 @@ class Health:
         done = self.site.attempt("--json", "health")
         report = json.loads(done.stdout)
         assert done.returncode == EXIT_CODES[report["status"]], done
-        checks = {check["code"]: check for check in report["checks"] if check["severity"] in ("warning", "error")}
+        checks = {check["code"]: check for check in report["checks"] if check["severity"] in SEVERE}
         assert bool(checks) == (report["status"] != "ok"), report
         return checks
+
+    def notes(self):
+        """Returns the subjects of the notes by their codes."""
+        checks = json.loads(self.site.attempt("--json", "health").stdout)["checks"]
+        return {check["code"]: check["subjects"] for check in checks if check["severity"] not in SEVERE}
 
     def watch(self):
         while not self.stopping.wait(1):

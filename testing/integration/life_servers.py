@@ -36,6 +36,7 @@ class Server:
         self.log = self.directory / "log"
         self.drives = {}
         self.repositories = {}
+        self.peers = {}
         self.agent = None
         self.system.mkdir(parents=True)
         run("ip", "address", "add", f"{self.address}/32", "dev", "lo")
@@ -75,6 +76,9 @@ class Server:
             lines += ["[[drive]]", f'path = "{path}"', f'class = "{kind}"']
         for name, location in self.repositories.items():
             lines += ["[[api.repository]]", f'name = "{name}"', f'location = "{location}"', f'key_file = "{name}.key"']
+        for name, site in self.peers.items():
+            addresses = json.dumps([server.control for server in site.servers.values()])
+            lines += ["[[peer]]", f'name = "{name}"', f"cluster = {addresses}", f'credential_file = "{name}.pem"']
         self.write("agent.toml", "\n".join(lines) + "\n")
         command = [program, "agent", "--exit-with-stdin", "--config", self.system / "agent.toml"]
         with open(self.log, "a") as log:
@@ -97,7 +101,8 @@ class Server:
 
     def cut_power(self):
         """Loses all that was not synced to the system disk. The drives have no volatile cache."""
-        self.freeze()
+        if self.agent:
+            self.freeze()
         descriptor = os.open(self.system, os.O_RDONLY)
         fcntl.ioctl(descriptor, EXT4_IOC_SHUTDOWN, struct.pack("I", EXT4_GOING_FLAGS_NOLOGFLUSH))
         os.close(descriptor)
@@ -113,17 +118,20 @@ class Site:
     """A cluster, and the machine of its administrator, which has the binary `program`."""
 
     def __init__(self, directory, program, cleanup):
+        self.name = directory.name
         self.directory = directory
         self.program = program
         self.cleanup = cleanup
         self.servers = {}
         self.keys = [new_key()]
         self.repositories = {}
+        self.peers = {}
         directory.mkdir()
 
     def add_server(self, number, drives, size):
         server = self.servers[number] = Server(self.directory, number, self.cleanup)
         server.repositories = self.repositories
+        server.peers = self.peers
         for index in range(drives):
             server.insert_drive(f"drive{index}", size)
         self.copy_keys()
@@ -143,9 +151,17 @@ class Site:
             for name in self.repositories:
                 server.write(f"{name}.key", (self.directory / f"{name}.key").read_text())
 
-    def form(self, name):
+    def admit(self, peer, volume):
+        """Gives the servers of `peer` a credential with which they can replicate the volume from this site."""
+        file = self.directory / f"for-{peer.name}.pem"
+        self.weft("credential", "create", peer.name, "--role", "replication", "--volume", volume, "--out", file)
+        for server in peer.servers.values():
+            server.write(f"{self.name}.pem", file.read_text())
+        file.unlink()
+
+    def form(self):
         first, *others = [server.control for server in self.servers.values()]
-        self.weft("init", "--secure", "--name", name, "--agent", first, "--join", ",".join(others))
+        self.weft("init", "--secure", "--name", self.name, "--agent", first, "--join", ",".join(others))
         self.weft("pool", "set", "default", "--ec", "2+1")
 
     def attempt(self, *arguments):

@@ -13,9 +13,10 @@ from conftest import PROGRAM, TOP, run
 from life_database import HOST, Database
 from life_health import Health
 from life_loads import Load, Mount
+from life_neighbours import Neighbours
 from life_servers import Site, new_key, poll
 
-FORMER = TOP / "build/released/5dc9774/weft"
+FORMER = TOP / "build/released/154c144/weft"
 SEED = int(os.environ.get("SEED_BASE", "1"))
 MIB = 1 << 20
 DRIVE = "768M"
@@ -32,6 +33,8 @@ class Story:
         self.cleanup = cleanup
         self.site = Site(directory / "prod", FORMER, cleanup)
         self.weft = self.site.weft
+        self.neighbours = Neighbours(directory, cleanup)
+        self.healths = {}
         self.loads = {}
         self.images = {}
         self.secrets = {}
@@ -40,8 +43,8 @@ class Story:
         self.repository = self.site.add_repository("first")
         for number in (1, 2, 3):
             self.site.add_server(number, drives=3, size=DRIVE)
-        self.site.form("prod")
-        self.health = Health(self.site)
+        self.site.form()
+        self.health = self.healths[self.site] = Health(self.site)
         self.health.expect()
         for name, options in LOADS.items():
             self.weft("volume", "create", name, "--size", "96MiB", *options)
@@ -60,7 +63,7 @@ class Story:
     def upgrade(self):
         self.site.program = PROGRAM
         self.restart_each_server(may={"mixed_versions", "upgrade_unfinished"})
-        assert self.weft("upgrade", "finish")["previous_level"] == 6
+        assert self.weft("upgrade", "finish")["previous_level"] == 7
         # A mount by FUSE runs its release until it is unmounted. Its host gets secrets on this occasion.
         (self.mount_host,) = self.site.listed("volume")["plain"]["allowed_hosts"]
         self.weft("host", "secret", "generate", self.mount_host, "--mutual")
@@ -110,19 +113,21 @@ class Story:
         self.database.connect(self.site, "db")
         self.weft("pool", "set", "default", "--class", "tlc")
         for server in self.site.servers.values():
-            path = server.insert_drive("fast", "512M", "scm")
-            self.weft("drive", "add", "--agent", server.control, "--path", path, "--class", "scm")
+            self.add_a_fast_drive(server, "fast")
         self.weft("pool", "create", "fast", "--class", "scm", "--ec", "1+1")
         self.weft("pool", "set", "default", "--fast-pool", "fast")
-
-        def allocated(kind, node):
-            drives = self.site.listed("drive").values()
-            return sum(drive["allocated_bytes"] for drive in drives if (drive["class"], drive["node"]) == (kind, node))
-
-        poll(lambda: allocated("tlc", "server4") > 0.7 * allocated("tlc", "server1"))
-        poll(lambda: allocated("scm", "server1") > 0)
+        poll(lambda: self.allocated("tlc", "server4") > 0.7 * self.allocated("tlc", "server1"))
+        poll(lambda: self.allocated("scm", "server1") > 0)
         assert self.pool()["usable_bytes"] > 1.25 * before
         self.health.expect(may=CAPACITY)
+
+    def add_a_fast_drive(self, server, name):
+        path = server.insert_drive(name, "512M", "scm")
+        self.weft("drive", "add", "--agent", server.control, "--path", path, "--class", "scm")
+
+    def allocated(self, kind, node):
+        drives = self.site.listed("drive").values()
+        return sum(drive["allocated_bytes"] for drive in drives if (drive["class"], drive["node"]) == (kind, node))
 
     def turn_on_deduplication_and_backups(self):
         self.weft("pool", "set", "default", "--dedup", "on")
@@ -179,6 +184,39 @@ class Story:
         self.database.remove_path(server.address)
         self.health.expect(may=CAPACITY)
 
+    def add_a_second_site(self):
+        self.standby = Site(self.directory / "standby", PROGRAM, self.cleanup)
+        self.standby.peers["prod"] = self.site
+        self.site.peers["standby"] = self.standby
+        for number in (11, 12, 13):
+            self.standby.add_server(number, drives=1, size="2G")
+        self.standby.form()
+        self.healths[self.standby] = Health(self.standby)
+        self.restart_each_server(may=CAPACITY)
+        self.site.admit(self.standby, "db")
+        self.standby.weft("replication", "create", "db", "--peer", "prod", "--every", "1m", "--wait")
+        self.standby.admit(self.site, "db")
+        self.weft("replication", "set", "db", "--peer", "standby")
+        self.healths[self.standby].expect()
+        self.health.expect(may=CAPACITY)
+
+    def lose_the_fast_pool(self):
+        """Its drives wear out one after another. Each fails as soon as health says that all data is redundant."""
+        failed = []
+        for server in self.site.servers.values():
+            server.break_drive("fast")
+            failed.append(f"{server.name}-fast")
+            self.weft("scrub", "start")
+            # A write to the fast pool needs two of its three drives.
+            bypassed = {"fast_pool_down": ["fast"]} if len(failed) > 1 else {}
+            self.health.expect(drive_failed=failed, **bypassed, may={"fast_pool_small", *CAPACITY}, seconds=900)
+            self.check_hosts()
+        for server in self.site.servers.values():
+            self.weft("drive", "remove", f"{server.name}-fast")
+            self.add_a_fast_drive(server, "fast2")
+        self.health.expect(may=CAPACITY)
+        poll(lambda: all(self.allocated("scm", server.name) > 0 for server in self.site.servers.values()))
+
     def rotate_every_key(self):
         site = self.site
         site.keys.insert(0, new_key())
@@ -188,8 +226,11 @@ class Story:
         site.copy_keys()
 
         self.weft("security", "rotate")
-        (former,) = (site.directory / "weft/credentials").iterdir()
-        (name,) = [credential["name"] for credential in self.weft("credential", "list")]
+        # A renewal by the thread that asks for health has a temporary file in this directory.
+        (former,) = (site.directory / "weft/credentials").glob("*-admin.pem")
+        (name,) = [
+            credential["name"] for credential in self.weft("credential", "list") if credential["name"] != "standby"
+        ]
         self.weft("credential", "create", "second", "--role", "administrator", "--out", former.with_name("second.pem"))
         revoked = shutil.move(former, self.directory / "revoked.pem")
         self.weft("credential", "revoke", name)
@@ -214,6 +255,41 @@ class Story:
         self.schedule_backups("second")
         self.health.expect(may=CAPACITY)
 
+    def shut_the_cluster_down(self):
+        self.stop_database()
+        for load in self.loads.values():
+            load.stop()
+            load.mount.unmount()
+        self.weft("cluster", "shutdown")
+        servers = list(self.site.servers.values())
+        random.Random(SEED).shuffle(servers)
+        for server in servers:
+            server.stop()
+            server.cut_power()
+        self.health.expect(no_agent=[server.control for server in servers])
+        late = servers.pop(0)
+        for server in servers:
+            server.start(PROGRAM)
+        self.health.expect(may=CAPACITY)
+        assert self.health.notes()["cluster_shut_down"] == [late.name]
+        late.start(PROGRAM)
+        poll(lambda: "cluster_shut_down" not in self.health.notes())
+        self.health.expect(may=CAPACITY)
+        for load in self.loads.values():
+            load.mount.mount()
+            load.start()
+        self.start_database(self.site)
+
+    def stop_database(self):
+        self.database.stop_clients()
+        self.database.check_contents(self.database.committed)
+        self.database.disconnect()
+
+    def start_database(self, site):
+        self.database.connect(site, "db")
+        self.database.start()
+        self.check_database()
+
     def cut_all_power(self):
         for server in self.site.servers.values():
             server.freeze()
@@ -225,9 +301,20 @@ class Story:
             server.start(PROGRAM)
         self.database.boot()
         self.health.expect(may=CAPACITY)
-        self.database.connect(self.site, "db")
-        self.database.start()
-        self.check_database()
+        self.start_database(self.site)
+
+    def fail_over_and_back(self):
+        for source, target in ((self.site, self.standby), (self.standby, self.site)):
+            self.stop_database()
+            source.weft("volume", "detach", "db", "--host", HOST)
+            source.weft("replication", "demote", "db")
+            target.weft("replication", "promote", "db")
+            self.start_database(target)
+            self.check_hosts()
+            source.weft("replication", "sync", "db", "--wait")
+            assert source.weft("replication", "status", "db")["diverged"] == []
+            self.healths[self.standby].expect()
+            self.health.expect(may=CAPACITY)
 
     def check_database(self):
         self.database.check_contents(self.database.committed)
@@ -253,6 +340,11 @@ class Story:
             self.weft("host", "secret", "import", host, *options)
         self.weft("cluster", "set", "--deallocate-rate", "256MiB/s")
         self.health.expect(may=CAPACITY)
+        # The recovered cluster has new credentials.
+        self.healths[self.standby].expect(replication_failing=["db"], may={"replication_behind"})
+        self.site.admit(self.standby, "db")
+        self.standby.weft("replication", "sync", "db", "--wait")
+        self.healths[self.standby].expect()
         after = self.site.listed("volume")
         for field in ("uuid", "subnqn", "size_bytes", "ec", "encrypted", "compression", "fast_pool", "allowed_hosts"):
             assert {name: after[name][field] for name in after} == {name: before[name][field] for name in before}
@@ -275,11 +367,9 @@ class Story:
         committed = self.database.history()
         self.wait_for_backups()
         self.weft("backup", "verify", *self.repository)
-        other = Site(self.directory / "standby", PROGRAM, self.cleanup)
-        for number in (11, 12, 13):
-            other.add_server(number, drives=1, size="2G")
-        other.form("standby")
-        for name in ("db", "image1", *LOADS):
+        other = self.standby
+        other.weft("backup", "restore", "db", "db-restored", *self.repository)
+        for name in ("image1", *LOADS):
             other.weft("backup", "restore", name, name, *self.repository)
         self.check_images(other, ["image1"])
         for name, load in self.loads.items():
@@ -289,15 +379,12 @@ class Story:
                 mount.unmount()
         self.loads = {}
 
-        self.database.stop_clients()
-        self.database.check_contents(self.database.committed)
+        self.stop_database()
         self.weft("scrub", "start", "--wait")
         self.health.expect(may=CAPACITY)
-        self.database.guest.shell("nvme disconnect-all")
-        self.database.connect(other, "db")
+        self.database.connect(other, "db-restored")
         self.database.start()
         self.database.check_contents(committed)
-        other.check_agents()
 
     def check_hosts(self):
         if self.database.clients:
@@ -314,8 +401,12 @@ STEPS = [
     Story.turn_on_deduplication_and_backups,
     Story.lose_a_drive,
     Story.lose_a_server,
+    Story.add_a_second_site,
+    Story.lose_the_fast_pool,
     Story.rotate_every_key,
+    Story.shut_the_cluster_down,
     Story.cut_all_power,
+    Story.fail_over_and_back,
     Story.lose_all_metadata,
     Story.restore_into_another_cluster,
 ]
@@ -333,9 +424,16 @@ def test_a_year_of_a_cluster():
             step(story)
             story.check_hosts()
             pause = max((load.take_longest_pause() for load in story.loads.values()), default=0)
-            story.site.check_agents()
-            seen = ", ".join(story.health.take_seen(is_outage=step in OUTAGES)) or "nothing"
+            story.neighbours.check()
+            seen = []
+            for site, health in story.healths.items():
+                site.check_agents()
+                codes = health.take_seen(is_outage=step in OUTAGES and site is story.site)
+                seen.append(f"{', '.join(codes) or 'nothing'} at {site.name}")
             seconds = time.monotonic() - started
-            print(f"{step.__name__}: {seconds:.0f} s, longest pause {pause:.1f} s; health reported {seen}", flush=True)
+            print(
+                f"{step.__name__}: {seconds:.0f} s, longest pause {pause:.1f} s; health reported {'; '.join(seen)}",
+                flush=True,
+            )
     print(f"{story.database.committed.total()} committed transactions")
     run("rm", "-r", directory)
