@@ -634,7 +634,9 @@ impl Agent {
 
     /// Whether the agent was started and has exited by itself.
     fn has_ended(&self) -> bool {
-        self.threads().iter().any(|thread| thread.state == 'Z')
+        let threads = self.threads();
+        // A process that `Agents::first_dead` has reaped has no threads.
+        self.runs() && (threads.is_empty() || threads.iter().any(|thread| thread.state == 'Z'))
     }
 
     /// The path of the agent's log file.
