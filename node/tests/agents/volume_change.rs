@@ -133,7 +133,7 @@ async fn csi(agents: &Agents, directory: &Path) {
     clone.parameters = map(&[("ec", "8+2"), ("weight", "9")]);
     assert_eq!(
         code(controller.create_volume(clone.clone()).await),
-        Code::InvalidArgument
+        Code::ResourceExhausted
     );
     expect_refusal(agents, "volume show clone", 3, "not found");
     assert_eq!(run(agents, "volume show csi")["info"]["snapshots"], 0);
