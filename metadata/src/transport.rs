@@ -56,7 +56,8 @@ fn explain(error: &io::Error) -> io::Error {
     io::Error::other(match Denial::of_handshake(error) {
         Some(Denial::Expired) => "its certificate has expired; check both clocks".to_owned(),
         Some(Denial::UnknownAuthority) => {
-            "it is not a member of this secure cluster, or has another bootstrap secret".to_owned()
+            let causes = "has another bootstrap secret, or got a new authority from `weft recover`";
+            format!("it is not a member of this secure cluster, {causes}")
         }
         Some(denial) => format!("its certificate is refused: {denial}"),
         None => format!("no TLS handshake: {error}; it may be in an open cluster, or run an older release"),
