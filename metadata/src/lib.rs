@@ -39,7 +39,7 @@ mod raft;
 #[cfg(not(fuzzing))]
 pub mod service;
 mod store;
-#[cfg(feature = "testing")]
+#[cfg(all(feature = "testing", not(fuzzing)))]
 #[doc(hidden)]
 pub mod testing;
 #[cfg(not(fuzzing))]
