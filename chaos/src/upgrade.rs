@@ -6,7 +6,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use weft_metadata::MetadataClient;
@@ -17,6 +17,9 @@ use weft_state::constants::Constant;
 use weft_state::{Command, Level};
 
 use crate::clients::Volume;
+
+/// Allows for a machine that is busy with other work.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The release that a binary is of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -262,7 +265,9 @@ impl<'a> Upgrade<'a> {
     /// Proposes a command `times` times, several at once.
     fn propose(&self, leader: String, command: &Command, times: u64) -> anyhow::Result<()> {
         tokio::runtime::LocalRuntime::new()?.block_on(async {
-            let client = MetadataClient::new([leader]).with_identity(self.agents.identity());
+            let client = MetadataClient::new([leader])
+                .with_identity(self.agents.identity())
+                .with_deadline(PROPOSAL_TIMEOUT);
             for first in (0..times).step_by(32) {
                 let proposals = (first..times.min(first + 32)).map(|_| client.propose(command.clone()));
                 futures_util::future::try_join_all(proposals).await?;
