@@ -20,7 +20,6 @@ mod volume;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -75,7 +74,7 @@ pub(crate) struct Healer {
     is_loading: Cell<bool>,
     /// A batch of moves was planned, so the load is needed again as soon as it is done.
     is_rebalancing: Cell<bool>,
-    /// The drives with which moves were last planned, as [`Ownership::usable_drives`] returns them.
+    /// The drives with which moves were last planned, as [`ClusterMap::staying_drives_hash`] returns them.
     planned_with: Cell<Option<u64>>,
     cluster_hosts_active: Cell<bool>,
     wakeup: Notify,
@@ -181,10 +180,10 @@ impl Ownership {
             .filter(|drive| drive.condition == DriveCondition::Slow);
         let slow: BTreeSet<DriveId> = slow.map(|drive| drive.id).collect();
         let mut pools = PoolViews::new(map, &missing);
-        let is_unplanned = !engines.is_empty()
-            && map.supports(Feature::SelfHealing)
-            && map.policy.rebalance_data
-            && (healer.is_rebalancing.get() || healer.planned_with.get() != Some(self.usable_drives(map)));
+        let rebalances =
+            !engines.is_empty() && map.supports(Feature::SelfHealing) && map.policy.rebalance_data;
+        let drives = rebalances.then(|| map.staying_drives_hash());
+        let is_unplanned = rebalances && (healer.is_rebalancing.get() || healer.planned_with.get() != drives);
 
         let mut volumes = healer.volumes.borrow_mut();
         volumes.retain(|id, state| {
@@ -206,7 +205,7 @@ impl Ownership {
             let had_repairs = state.has_repairs();
             let version = self.parts().map.last_version_for(Some(id));
             state.survey_if_due(now, version, volume, &mut pools);
-            state.progress.is_unplanned = is_unplanned;
+            (state.progress.is_unplanned, state.staying_drives) = (is_unplanned, drives);
             log_change(&volume.name, had_repairs, state);
             if state.start_publishing(now) {
                 self.spawn(Rc::clone(self).publish(id, state.engine.clone()));
@@ -311,7 +310,7 @@ impl Ownership {
     async fn poll_load(self: Rc<Self>, was_moving: bool) {
         let healer = self.healer();
         // The load may lack a drive that is added meanwhile.
-        let drives = self.usable_drives(&self.map());
+        let drives = self.map().staying_drives_hash();
         let load = self.parts().metadata.load().await;
         if !was_moving {
             healer.is_rebalancing.set(false);
@@ -326,8 +325,8 @@ impl Ownership {
                     Vec::new()
                 };
                 if !was_moving {
-                    self.plan_moves(&self.map(), &load, &held);
-                    healer.planned_with.set(Some(drives));
+                    let is_complete = self.plan_moves(&self.map(), &load, &held);
+                    healer.planned_with.set(is_complete.then_some(drives));
                 }
             }
         }
@@ -335,23 +334,9 @@ impl Ownership {
         healer.wake();
     }
 
-    /// Returns a hash of the drives that take part in rebalancing, with their sizes and this incarnation's registrations.
-    fn usable_drives(&self, map: &ClusterMap) -> u64 {
-        let incarnation = self.parts().fabric.identity().incarnation;
-        let mut hasher = DefaultHasher::new();
-        for drive in map
-            .drives
-            .values()
-            .filter(|drive| map.in_service(drive) && !drive.is_leaving())
-        {
-            (drive.id, drive.end_mib, drive.is_registered(incarnation)).hash(&mut hasher);
-        }
-        hasher.finish()
-    }
-
     /// Plans a batch of moves in each pool that is unevenly full. The leader grants this incarnation no move to the
-    /// `avoided` drives.
-    fn plan_moves(&self, map: &ClusterMap, load: &ClusterLoad, avoided: &[DriveId]) {
+    /// `avoided` drives. Returns `false` if the plan lacks a target, because the registration with that drive is pending.
+    fn plan_moves(&self, map: &ClusterMap, load: &ClusterLoad, avoided: &[DriveId]) -> bool {
         let (healer, now) = (self.healer(), self.parts().env.now());
         let incarnation = self.parts().fabric.identity().incarnation;
         let nodes = map
@@ -363,8 +348,9 @@ impl Ownership {
         volumes.values_mut().for_each(VolumeHealer::stop_rebalancing);
         triggers.retain(|pool, _| map.pools.contains_key(pool) && map.policy.rebalance_data);
         if !map.policy.rebalance_data || volumes.values().any(VolumeHealer::is_moving) {
-            return;
+            return true;
         }
+        let mut is_complete = true;
         for pool in map.pools.values() {
             let trigger = triggers.entry(pool.id).or_default();
             let Some(mut balance) =
@@ -373,13 +359,13 @@ impl Ownership {
                 continue;
             };
             let share_to_move = balance.share_to_move();
+            // Chunks can move only where this incarnation is registered. A new registration makes it poll again.
+            let emptier = map.ranked_drives(self.parts().node).filter(|drive| {
+                balance.is_below_mean(drive.id) && (drive.has_room() || drive.is_registered(incarnation))
+            });
+            let targets = Vec::from_iter(emptier.take(pool.geometry.n().into()));
             if map.registers_on_demand() {
-                // Chunks can move only where this incarnation is registered. A new registration makes it poll again.
-                let emptier = map.ranked_drives(self.parts().node).filter(|drive| {
-                    balance.is_below_mean(drive.id) && (drive.has_room() || drive.is_registered(incarnation))
-                });
-                let targets = emptier.take(pool.geometry.n().into());
-                self.parts().fabric.want(targets.map(|drive| drive.id));
+                self.parts().fabric.want(targets.iter().map(|drive| drive.id));
             }
             avoided.iter().for_each(|drive| balance.exclude(*drive));
             let (mut planned, mut batch) = (0, usize::MAX);
@@ -391,6 +377,7 @@ impl Ownership {
                 if state.has_repairs() || !state.redundancy.missing_drives.is_empty() {
                     continue;
                 }
+                is_complete &= targets.iter().all(|drive| drive.is_registered(incarnation));
                 let mut bands = state.engine.band_usage();
                 bands.retain(|usage| map.tier_of(volume, &usage.band) == Some(Tier::Capacity));
                 let is_batch_full = planned >= batch;
@@ -419,6 +406,7 @@ impl Ownership {
                 healer.is_rebalancing.set(true);
             }
         }
+        is_complete
     }
 }
 

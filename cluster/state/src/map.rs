@@ -30,6 +30,7 @@ use crate::scrub::ScrubState;
 use crate::security::Summary;
 use crate::services::{BackupSchedule, RepositoryStatus, Selection, Services};
 use crate::tiers::{FastPool, VolumeTiers};
+use crate::working_set::mix;
 
 pub use drive::{Drive, DriveCondition, DriveHome, DriveState, Origin, Registration};
 pub use weft_placement::{Domain, DomainLevel, DriveClass, Home};
@@ -592,6 +593,18 @@ impl ClusterMap {
     pub fn staying_drives<'a>(&'a self, pool: &'a Pool) -> impl Iterator<Item = &'a Drive> + Clone {
         let drives = self.drives.values();
         drives.filter(|drive| self.in_service(drive) && !drive.is_leaving() && pool.uses(drive))
+    }
+
+    /// Returns a hash of the [staying drives](Self::staying_drives) of all pools, and their sizes. An owner and the leader
+    /// compare their hashes, so the function must never change.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn staying_drives_hash(&self) -> u64 {
+        let drives = self.drives.values();
+        let staying = drives.filter(|drive| self.in_service(drive) && !drive.is_leaving());
+        staying.fold(0, |hash, drive| {
+            mix(mix(hash, drive.id.0.into()), drive.end_mib.into())
+        })
     }
 
     /// Counts the failure domains of `drives` in `pool`.

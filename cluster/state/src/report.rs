@@ -245,6 +245,11 @@ pub struct VolumeReport {
     pub redundancy: Redundancy,
     /// The data that is left to move.
     pub healing: HealingProgress,
+    /// [`ClusterMap::staying_drives_hash`](crate::ClusterMap::staying_drives_hash) of the map for which `healing` holds.
+    /// `None` without rebalancing, and from an older release.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub staying_drives: Option<u64>,
     /// The number of host commands in this epoch, by the node through which they came.
     pub commands_by_node: BTreeMap<NodeId, u64>,
     /// Host I/O over the last few seconds.

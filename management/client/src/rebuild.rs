@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use weft_metadata::Status;
 use weft_state::health::{ClusterHealth, Code, VolumeStatus};
-use weft_state::map::{Drive, DriveHome, Volume};
+use weft_state::map::{Drive, DriveHome, Node, Volume};
 use weft_state::redundancy::VolumeHealth;
 use weft_state::report::Blocked;
 use weft_state::{ClusterMap, Feature};
@@ -54,9 +54,9 @@ impl Client {
         let map = self.observed_map().await?;
         let health = self.assessment(&map).await?;
         let mut status = RebuildStatus::new(&map, &self.metadata_status().await?, &health);
-        if status.done && health.recovery.progress.is_unplanned {
-            status.done = false;
-            status.waiting = Some("waiting for the owners to plan the rebalancing".to_owned());
+        if status.done {
+            status.waiting = pending_rebalancing(&map, &health);
+            status.done = status.waiting.is_none();
         }
         Ok(status)
     }
@@ -100,6 +100,22 @@ impl RebuildStatus {
         left.done = left.remaining_bytes == 0 && left.waiting.is_none();
         left.blocked = blocked(map, health, |_, _| !left.done);
         left
+    }
+}
+
+/// Explains why the owners cannot tell yet whether data has to move to emptier drives.
+pub(crate) fn pending_rebalancing(map: &ClusterMap, health: &ClusterHealth) -> Option<String> {
+    let rebalances = map.policy.rebalance_data && !map.volumes.is_empty();
+    let has_drive = |node: &Node| {
+        view::drives(map).any(|drive| drive.home == DriveHome::Node(node.id) && !drive.is_leaving())
+    };
+    let mut nodes = map.nodes.values();
+    match nodes.find(|node| rebalances && node.incarnation.is_none() && has_drive(node)) {
+        Some(Node { name, .. }) => Some(format!(
+            "waiting for the agent of the new server {name} to start; `weft node out {name}` gives its drives up"
+        )),
+        None => (health.recovery.progress.is_unplanned)
+            .then(|| "waiting for the owners to plan the rebalancing".to_owned()),
     }
 }
 

@@ -139,6 +139,7 @@ impl Ownership {
                 leased: volume.engine.is_leased(),
                 redundancy: volume.redundancy.clone(),
                 healing: volume.reported_progress(),
+                staying_drives: volume.staying_drives,
                 waits_for_space: volume.engine.waits_for_space(),
                 space_progress: volume.engine.space_progress(),
                 written: volume.engine.tier_writes(),

@@ -49,6 +49,8 @@ pub(super) struct VolumeHealer {
     /// The redundancy at the last survey.
     pub(super) redundancy: Redundancy,
     pub(super) progress: HealingProgress,
+    /// The drives for which `progress` holds. `None` without rebalancing.
+    pub(super) staying_drives: Option<u64>,
     /// Bytes of the columns that share a failure domain. They are reported as rebalancing, but move like a drain.
     shared_bytes: u64,
     /// The drives of the volume's bands at the last survey.
@@ -89,6 +91,7 @@ impl VolumeHealer {
             engine,
             redundancy: Redundancy::default(),
             progress: HealingProgress::default(),
+            staying_drives: None,
             shared_bytes: 0,
             used: BTreeSet::new(),
             moves: VecDeque::new(),

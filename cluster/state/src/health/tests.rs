@@ -483,6 +483,22 @@ fn a_volume_without_parity_is_healthy_with_nothing_to_spare() {
 }
 
 #[test]
+fn a_report_from_before_a_change_of_drives_does_not_count_as_a_plan() {
+    let mut cluster = Cluster::roomy();
+    let is_unplanned = |cluster: &Cluster| cluster.health().recovery.progress.is_unplanned;
+    cluster.drive(6).state = DriveState::Offline;
+    assert!(!is_unplanned(&cluster), "an older release reports no drives");
+    cluster.reported().staying_drives = Some(cluster.checked.state.map.staying_drives_hash());
+    assert!(!is_unplanned(&cluster));
+    cluster.drive(6).state = DriveState::Online;
+    assert!(is_unplanned(&cluster));
+    cluster.reported().staying_drives = Some(cluster.checked.state.map.staying_drives_hash());
+    assert!(!is_unplanned(&cluster));
+    cluster.drive(6).end_mib += 1024;
+    assert!(is_unplanned(&cluster));
+}
+
+#[test]
 fn missing_chunks_wait_until_their_drive_is_out_and_a_blocked_rebuild_says_what_to_add() {
     let mut cluster = Cluster::new(4, 4096, geometry(2, 2));
     cluster.kill(4);

@@ -97,6 +97,7 @@ pub(super) fn assess_all(
             .unwrap_or_else(|| missing.assess(volume.geometry, bands))
     };
     let unserved: BTreeSet<_> = reports.values().flat_map(|report| &report.unserved).collect();
+    let staying_drives = map.staying_drives_hash();
     let mut all = Volumes::default();
     for volume in map.existing_volumes() {
         let reported = owner_report(volume, reports);
@@ -135,6 +136,9 @@ pub(super) fn assess_all(
             redundancy,
             is_unserved,
             lacks_space: is_unserved && state.takeover_lacks_space(volume),
+            has_other_drives: reported
+                .and_then(|(_, report)| report.staying_drives)
+                .is_some_and(|drives| drives != staying_drives),
         };
         all.add(assessed, unix_now, found);
     }
@@ -162,6 +166,7 @@ pub(super) fn assess_reported(
                 redundancy: report.map(|report| report.redundancy.clone()).unwrap_or_default(),
                 is_unserved,
                 lacks_space: false,
+                has_other_drives: false,
             };
             all.add(assessed, unix_now, found);
         }
@@ -189,6 +194,8 @@ struct Assessed<'a> {
     is_unserved: bool,
     /// The volume is not served, because its pool has no band for the takeover.
     lacks_space: bool,
+    /// The drives have changed since the owner's report.
+    has_other_drives: bool,
 }
 
 impl Assessed<'_> {
@@ -229,6 +236,7 @@ impl Assessed<'_> {
                 bytes_per_second: report.healing_bytes_per_second,
                 waiting_bytes: 0,
             };
+            status.recovery.progress.is_unplanned |= self.has_other_drives;
         }
         let rebuild_bytes = &mut status.recovery.progress.rebuild_bytes;
         if self.awaited_drive().is_some() {

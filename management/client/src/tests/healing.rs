@@ -62,6 +62,20 @@ fn a_rebuild_is_not_done_before_the_owners_have_noticed_it() {
 }
 
 #[test]
+fn rebalancing_is_pending_until_a_new_server_has_started_or_is_given_up() {
+    let mut map = healing_map();
+    let pending = |map: &ClusterMap| rebuild::pending_rebalancing(map, &reported());
+    assert_eq!(pending(&map), None);
+    map.nodes.get_mut(&NodeId(1)).unwrap().incarnation = None;
+    assert_eq!(
+        pending(&map).unwrap(),
+        "waiting for the agent of the new server a to start; `weft node out a` gives its drives up"
+    );
+    map.drives.get_mut(&DriveId(1)).unwrap().out = Some(Origin::Operator);
+    assert_eq!(pending(&map), None);
+}
+
+#[test]
 fn a_drain_is_done_only_when_the_node_owns_nothing_and_the_voters_can_spare_it() {
     let (mut map, mut status) = (healing_map(), status());
     let progress = |map: &ClusterMap, status: &Status| {
