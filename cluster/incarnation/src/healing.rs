@@ -312,8 +312,9 @@ impl Ownership {
         // The load may lack a drive that is added meanwhile.
         let drives = self.map().staying_drives_hash();
         let load = self.parts().metadata.load().await;
-        if !was_moving {
-            healer.is_rebalancing.set(false);
+        if !was_moving && healer.is_rebalancing.replace(false) {
+            // The next batch is not planned yet.
+            healer.planned_with.set(None);
         }
         if let Ok(load) = load {
             healer.cluster_hosts_active.set(load.hosts_active);
@@ -335,7 +336,7 @@ impl Ownership {
     }
 
     /// Plans a batch of moves in each pool that is unevenly full. The leader grants this incarnation no move to the
-    /// `avoided` drives. Returns `false` if the plan lacks a target, because the registration with that drive is pending.
+    /// `avoided` drives. Returns `false` if the plan had to leave out such a drive, or a drive with a pending registration.
     fn plan_moves(&self, map: &ClusterMap, load: &ClusterLoad, avoided: &[DriveId]) -> bool {
         let (healer, now) = (self.healer(), self.parts().env.now());
         let incarnation = self.parts().fabric.identity().incarnation;
@@ -367,7 +368,9 @@ impl Ownership {
             if map.registers_on_demand() {
                 self.parts().fabric.want(targets.iter().map(|drive| drive.id));
             }
-            avoided.iter().for_each(|drive| balance.exclude(*drive));
+            let has_avoided = balance.exclude(avoided);
+            let lacks_drive = has_avoided || targets.iter().any(|drive| !drive.is_registered(incarnation));
+            let mut is_pending = false;
             let (mut planned, mut batch) = (0, usize::MAX);
             for (id, state) in volumes.iter_mut() {
                 // The bands of a fast tier are not moved, since new ones soon take their place.
@@ -377,7 +380,7 @@ impl Ownership {
                 if state.has_repairs() || !state.redundancy.missing_drives.is_empty() {
                     continue;
                 }
-                is_complete &= targets.iter().all(|drive| drive.is_registered(incarnation));
+                is_pending = lacks_drive;
                 let mut bands = state.engine.band_usage();
                 bands.retain(|usage| map.tier_of(volume, &usage.band) == Some(Tier::Capacity));
                 let is_batch_full = planned >= batch;
@@ -400,10 +403,12 @@ impl Ownership {
                         estimate.max(state.moves.iter().map(|task| task.bytes).sum());
                 }
             }
-            if planned == 0 {
-                trigger.finish();
-            } else {
+            if planned > 0 {
                 healer.is_rebalancing.set(true);
+            } else if is_pending {
+                is_complete = false;
+            } else {
+                trigger.finish();
             }
         }
         is_complete

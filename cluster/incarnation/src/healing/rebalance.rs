@@ -85,9 +85,11 @@ impl Balance {
         fill.is_some_and(|fill| fill.share_with(0) < self.mean * (1.0 - TOLERANCE))
     }
 
-    /// Keeps `drive` from being chosen as a source or a target.
-    pub(super) fn exclude(&mut self, drive: weft_proto::id::DriveId) {
-        self.fills.remove(&drive);
+    /// Keeps `drives` from being chosen as sources or targets. Returns whether any of them takes part in rebalancing.
+    pub(super) fn exclude(&mut self, drives: &[weft_proto::id::DriveId]) -> bool {
+        let count = self.fills.len();
+        self.fills.retain(|drive, _| !drives.contains(drive));
+        self.fills.len() < count
     }
 
     /// Plans the move of one column of a band, and counts it as done. Returns `None` if no move of this band helps.
