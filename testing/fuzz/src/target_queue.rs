@@ -1,7 +1,8 @@
 //! The target's queue pair under a hostile host: commands and data of any kind in any order, and any bytes at all.
 //!
 //! - Each command of the host is answered at most once, and only commands that it sent.
-//! - A request that is yielded has exactly the data that its entry announced, and is yielded once.
+//! - A request that is yielded has exactly the data that its entry announced, and is yielded once. The entry of a Gather
+//!   Read announces the reply, and the request has the list from its capsule.
 //! - R2Ts never ask for more than [`R2T_BYTES_MAX`] at a time.
 //! - What is transmitted is a stream of PDUs that a host of this connection accepts.
 //! - Memory is bounded by what was received.
@@ -14,6 +15,7 @@ use weft_proto::fabrics::command::{CNTLID_DYNAMIC, Connect, ConnectData, Fabrics
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::cqe::Cqe;
+use weft_proto::nvme::gather;
 use weft_proto::nvme::sgl::SglDescriptor;
 use weft_proto::nvme::sqe::Sqe;
 use weft_proto::nvme::status::Status;
@@ -48,6 +50,8 @@ mod step {
 struct Sent {
     /// Asked for by R2T, until the command is yielded or answered.
     asked: u32,
+    /// The length of the data in the command's capsule.
+    capsule_bytes: usize,
     yielded: bool,
 }
 
@@ -198,9 +202,13 @@ impl Host {
     fn send(&mut self, sqe: &Sqe, data: Bytes, out: &mut TransmitQueue) {
         let mut entry = [0; 64];
         entry.copy_from_slice(sqe.as_bytes());
+        let sent = Sent {
+            capsule_bytes: data.len(),
+            ..Sent::default()
+        };
         self.encoder.capsule_cmd(out, &entry, [data]);
         // A second command with the identifier of one in flight ends the connection, so no entry is lost.
-        self.sent.entry(sqe.cid.get()).or_default();
+        self.sent.entry(sqe.cid.get()).or_insert(sent);
         self.receive(&written(out));
     }
 
@@ -238,14 +246,22 @@ impl Host {
                 .expect("checked before it was yielded")
                 .length();
             assert!(length <= TRANSFER_BYTES_MAX);
-            assert!(
-                bytes == 0 || bytes == length as usize,
-                "{bytes} bytes of a command that announced {length}"
-            );
+            let has_list = half.sqe.opcode == gather::OPCODE.0;
+            if has_list {
+                assert_eq!(half.answer_bytes_max, length);
+            } else {
+                assert!(
+                    bytes == 0 || bytes == length as usize,
+                    "{bytes} bytes of a command that announced {length}"
+                );
+            }
             assert!(half.answer_bytes_max <= length);
             if self.known {
                 let sent = self.sent.get_mut(&half.cid()).expect("yielded, so it was sent");
                 assert!(!sent.yielded, "yielded twice");
+                if has_list {
+                    assert_eq!(bytes, sent.capsule_bytes, "the list is the capsule's data");
+                }
                 sent.yielded = true;
                 sent.asked = 0;
             }
@@ -339,7 +355,7 @@ impl Host {
     }
 }
 
-/// A connection that lives: writes in capsules and by R2T, reads, a fused pair, an error.
+/// A connection that lives: writes in capsules and by R2T, reads, a Gather Read, a fused pair, an error.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
@@ -354,6 +370,12 @@ pub fn seeds() -> Vec<Vec<u8>> {
         let write = |cid| [&[step::COMMAND, 1, 0, cid, 0], &4096_u32.to_le_bytes()[..]].concat();
         let read = |cid| [&[step::COMMAND, 2, 0, cid, 0], &4096_u32.to_le_bytes()[..]].concat();
         let in_capsule = [&[step::COMMAND, 1, 4 | 8 << 4, 3, 0, 0, 0, 0, 0], &[9; 8][..]].concat();
+        let gather_read = [
+            &[step::COMMAND, gather::OPCODE.0, 12 << 4, 7, 0][..],
+            &4096_u32.to_le_bytes(),
+            &[1; 12],
+        ]
+        .concat();
         let data = |cid| vec![step::DATA, cid, 0, 0, 8, 1];
         let complete = vec![step::COMPLETE, 0, 0, 16];
         let fused = |fuse, cid| [&[step::COMMAND, 5, fuse, cid, 0], &512_u32.to_le_bytes()[..]].concat();
@@ -370,6 +392,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
             .concat(),
         );
         seeds.push([start.clone(), in_capsule, complete.clone()].concat());
+        seeds.push([start.clone(), gather_read, complete.clone()].concat());
         seeds.push(
             [
                 start.clone(),
