@@ -176,6 +176,7 @@ impl Raft {
     /// Applies one committed command, and checks every invariant of the state.
     pub(super) fn apply(&self, cluster: &Cluster, command: Command) -> Reply {
         self.applied.set(self.applied.get() + 1);
+        cluster.watch.check_recorded_fences(&command);
         let before = self.state.borrow().clone();
         let what = command.clone();
         let reply = self.state.borrow_mut().apply(command);

@@ -5,6 +5,7 @@
 //! - A row that is written again gets the same bytes as before, even if its column has moved to another chunk.
 //! - Nothing lands in a chunk once a rebuild has installed that chunk.
 //! - No write of an incarnation lands on a drive after the incarnation's fence on that drive is complete.
+//! - The metadata service is told only of fences that are complete.
 //! - An acknowledged write is in a stripe with the full m, all w+m shards of which have landed. A deleted volume is exempt:
 //!   an owner that was declared dead but still runs acknowledges writes to chunks in quarantine until it is fenced, and
 //!   nothing reads those bytes again.
@@ -26,8 +27,8 @@ use weft_proto::band::{Band, DriveClass};
 use weft_proto::id::{BandId, ClusterId, DriveId, Epoch, IncarnationId, StripeNumber, VolumeId};
 use weft_proto::media::Media;
 use weft_proto::units::{BLOCK_BYTES, LbaRange, MIB};
-use weft_state::ClusterState;
 use weft_state::map::Owner;
+use weft_state::{ClusterState, Command};
 use weft_volume::error::VolumeError;
 use weft_volume::format::header::{HeaderKey, StripeHeader};
 use weft_volume::seams::Cipher as _;
@@ -174,6 +175,23 @@ impl Watch {
     /// Records that the fence of `incarnation` on `drive` is complete.
     pub(super) fn fenced(&self, incarnation: IncarnationId, drive: DriveId) {
         self.fenced.borrow_mut().insert((incarnation, drive));
+    }
+
+    /// Checks that every fence which `command` records is complete. The record releases the incarnation's quarantine.
+    pub(super) fn check_recorded_fences(&self, command: &Command) {
+        match command {
+            Command::Batch(commands) => commands.iter().for_each(|part| self.check_recorded_fences(part)),
+            Command::RecordFenced { incarnation, drives } => {
+                for drive in drives {
+                    if !self.fenced.borrow().contains(&(*incarnation, *drive)) {
+                        self.violation(format!(
+                            "{incarnation} is recorded as fenced on {drive}, where no fence is complete"
+                        ));
+                    }
+                }
+            }
+            _ => {}
+        }
     }
 
     /// Checks, after the map has changed, that no epoch is granted to a second incarnation. Records each epoch's parity.
