@@ -35,6 +35,9 @@ pub(crate) struct Driver {
 impl Drop for Driver {
     fn drop(&mut self) {
         let _ = (self.child.kill(), self.child.wait());
+        if std::thread::panicking() {
+            self.abort_volumes();
+        }
     }
 }
 
@@ -119,6 +122,18 @@ impl Driver {
             child,
             channel: Endpoint::from_static("http://csi").connect_with_connector_lazy(connect),
             folder,
+        }
+    }
+
+    /// Makes I/O to the connected volumes fail. Otherwise the I/O would wait for the agents of a failed test, the removal
+    /// of the test's folder would hang, and the failure would never be printed.
+    fn abort_volumes(&self) {
+        let files = fs::read_dir(self.folder.join("state")).into_iter().flatten();
+        for path in files.flatten().map(|file| file.path()) {
+            if path.extension().is_some_and(|extension| extension == "disk") {
+                // The kernel aborts the FUSE connection, although a loop device keeps the file mounted.
+                let _ = rustix::mount::unmount(&path, rustix::mount::UnmountFlags::FORCE);
+            }
         }
     }
 
