@@ -151,12 +151,22 @@ fn the_manual_leads_through_a_drill_a_disaster_and_the_way_back() {
                     "the other site is not demoted",
                 );
             }
-            ("south", "replication delete db --force") => {
+            ("north", "replication promote db") => {
                 expect_refusal(
                     &sites[1],
                     "replication promote db",
                     4,
                     "the other site may be the primary",
+                );
+            }
+            ("south", "replication delete db --force") => {
+                // With a point of the new primary, south knows that there is a primary.
+                run(&sites[1], "replication sync db --wait");
+                expect_refusal(
+                    &sites[1],
+                    "replication promote db",
+                    4,
+                    "the other site is not demoted",
                 );
                 expect_refusal(&sites[1], "replication delete db", 4, "--force");
             }
