@@ -114,6 +114,7 @@ mod tests {
     const BYTES: u64 = 300 << 20;
 
     #[test]
+    #[ignore = "needs mkfs.ext4 and mkfs.xfs"]
     fn one_sector_of_later_data_is_told_from_an_interrupted_format() {
         for kind in filesystem::TYPES {
             let volume = tempfile::NamedTempFile::new().unwrap();
