@@ -20,6 +20,18 @@ end_section() {
 # Tests on real agents mostly wait for timers, so three of them run on two cores.
 share_cores_among_tests() { export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((3 * $(nproc) / 2))}; }
 
+# without_extra_programs COMMAND...: the tests that Cargo starts find only Rust and Debian's essential programs, as on a
+# fresh machine.
+without_extra_programs() (
+  programs=$PWD/build/essential
+  mkdir -p "$programs"
+  dpkg-query --show --showformat '${Essential} ${Package}\n' | sed -n 's/^yes //p' | xargs dpkg --listfiles |
+    grep -E '^(/usr)?/bin/[^/]+$' | xargs -d '\n' -n 1 ln -sf -t "$programs"
+  host=$(rustc --print host-tuple | tr a-z- A-Z_)
+  export "CARGO_TARGET_${host}_RUNNER=env PATH=$programs:$(rustc --print sysroot)/bin"
+  "$@"
+)
+
 # tests_of PART: prints the names of the tests that are marked `#[ignore = ".ci/full PART"]`. PART is a regular expression.
 tests_of() {
   git grep --untracked -h -A3 -E "^ *#\[ignore = \"\.ci/full ($1)[\":]" -- '*.rs' |
