@@ -253,7 +253,7 @@ pub enum Refusal {
     },
     /// A drain would leave a volume too few failure domains.
     #[error(
-        "volume {volume} needs {needed} failure domains for {geometry}, and {available} would remain; add a node or drive first, or narrow the volume with `weft volume set --ec`"
+        "volume {volume} needs {needed} failure domains for {geometry}, and {available} would remain; add a node or drive first and wait until the drive is online, or narrow the volume with `weft volume set --ec`"
     )]
     NoSpareDomain {
         /// The volume's name.
