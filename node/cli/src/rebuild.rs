@@ -38,6 +38,12 @@ impl Session {
         let mut checks = self.client.health().await.checks.into_iter();
         let gaps = checks
             .find(|check| check.code == Code::ProtectionGap.label() && check.severity != Severity::Note);
+        let is_rebalancing_off = status.done
+            && self
+                .client
+                .map()
+                .await
+                .is_ok_and(|map| !map.policy.rebalance_data);
         self.output.one(&status, |status| {
             let lines = recovery_lines(status);
             if !lines.is_empty() {
@@ -47,6 +53,8 @@ impl Session {
                     "nothing is being rebuilt or moved, but there are {}\nto do: {}\n",
                     gaps.message, gaps.action
                 )
+            } else if is_rebalancing_off {
+                "nothing is left to rebuild or move\nrebalancing is off; `weft cluster set --rebalance-data on` turns it on\n".to_owned()
             } else {
                 "nothing is left to rebuild or move\n".to_owned()
             }
