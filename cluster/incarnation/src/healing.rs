@@ -74,7 +74,8 @@ pub(crate) struct Healer {
     is_loading: Cell<bool>,
     /// A batch of moves was planned, so the load is needed again as soon as it is done.
     is_rebalancing: Cell<bool>,
-    /// The drives with which moves were last planned, as [`ClusterMap::staying_drives_hash`] returns them.
+    /// The drives with which moves were last planned, as [`ClusterMap::staying_drives_hash`] returns them. `None` if
+    /// that plan was incomplete, or did not cover all volumes.
     planned_with: Cell<Option<u64>>,
     cluster_hosts_active: Cell<bool>,
     wakeup: Notify,
@@ -183,7 +184,11 @@ impl Ownership {
         let rebalances =
             !engines.is_empty() && map.supports(Feature::SelfHealing) && map.policy.rebalance_data;
         let drives = rebalances.then(|| map.staying_drives_hash());
-        let is_unplanned = rebalances && (healer.is_rebalancing.get() || healer.planned_with.get() != drives);
+        let is_unplanned =
+            || rebalances && (healer.is_rebalancing.get() || healer.planned_with.get() != drives);
+        if !rebalances {
+            healer.planned_with.set(None);
+        }
 
         let mut volumes = healer.volumes.borrow_mut();
         volumes.retain(|id, state| {
@@ -201,11 +206,14 @@ impl Ownership {
                 continue;
             };
             engine.set_avoided_drives(slow.clone());
-            let state = volumes.entry(id).or_insert_with(|| VolumeHealer::new(engine));
+            let state = volumes.entry(id).or_insert_with(|| {
+                healer.planned_with.set(None);
+                VolumeHealer::new(engine)
+            });
             let had_repairs = state.has_repairs();
             let version = self.parts().map.last_version_for(Some(id));
             state.survey_if_due(now, version, volume, &mut pools);
-            (state.progress.is_unplanned, state.staying_drives) = (is_unplanned, drives);
+            (state.progress.is_unplanned, state.staying_drives) = (is_unplanned(), drives);
             log_change(&volume.name, had_repairs, state);
             if state.start_publishing(now) {
                 self.spawn(Rc::clone(self).publish(id, state.engine.clone()));
@@ -243,7 +251,7 @@ impl Ownership {
 
         let has_work = volumes.values().any(VolumeHealer::has_work);
         let is_moving = volumes.values().any(VolumeHealer::is_moving);
-        if self.is_load_due(now, map, has_work || is_unplanned, is_moving) {
+        if self.is_load_due(now, map, has_work || is_unplanned(), is_moving) {
             self.spawn(Rc::clone(self).poll_load(is_moving));
         }
         has_work
@@ -336,7 +344,8 @@ impl Ownership {
     }
 
     /// Plans a batch of moves in each pool that is unevenly full. The leader grants this incarnation no move to the
-    /// `avoided` drives. Returns `false` if the plan had to leave out such a drive, or a drive with a pending registration.
+    /// `avoided` drives. Returns `false` if the plan had to leave out such a drive, a drive with a pending registration, or
+    /// moves that are not due yet.
     fn plan_moves(&self, map: &ClusterMap, load: &ClusterLoad, avoided: &[DriveId]) -> bool {
         let (healer, now) = (self.healer(), self.parts().env.now());
         let incarnation = self.parts().fabric.identity().incarnation;
@@ -349,23 +358,27 @@ impl Ownership {
         volumes.values_mut().for_each(VolumeHealer::stop_rebalancing);
         triggers.retain(|pool, _| map.pools.contains_key(pool) && map.policy.rebalance_data);
         if !map.policy.rebalance_data || volumes.values().any(VolumeHealer::is_moving) {
-            return true;
+            return false;
         }
+        let is_unplanned = healer.planned_with.get() != Some(map.staying_drives_hash());
         let mut is_complete = true;
         for pool in map.pools.values() {
             let trigger = triggers.entry(pool.id).or_default();
-            let Some(mut balance) =
-                Balance::of(map, pool, &load.fills).filter(|balance| trigger.update(now, balance))
-            else {
+            let Some(mut balance) = Balance::of(map, pool, &load.fills) else {
                 continue;
             };
+            let is_due = trigger.update(now, &balance);
+            // After a change of drives or owners, moves that are delayed or paused still count as work.
+            if !(is_due || is_unplanned && balance.is_uneven()) {
+                continue;
+            }
             let share_to_move = balance.share_to_move();
             // Chunks can move only where this incarnation is registered. A new registration makes it poll again.
             let emptier = map.ranked_drives(self.parts().node).filter(|drive| {
                 balance.is_below_mean(drive.id) && (drive.has_room() || drive.is_registered(incarnation))
             });
             let targets = Vec::from_iter(emptier.take(pool.geometry.n().into()));
-            if map.registers_on_demand() {
+            if is_due && map.registers_on_demand() {
                 self.parts().fabric.want(targets.iter().map(|drive| drive.id));
             }
             let has_avoided = balance.exclude(avoided);
@@ -383,8 +396,17 @@ impl Ownership {
                 is_pending = lacks_drive;
                 let mut bands = state.engine.band_usage();
                 bands.retain(|usage| map.tier_of(volume, &usage.band) == Some(Tier::Capacity));
+                let mut movable = bands.iter().filter(|usage| usage.sealed && usage.holds_data);
+                if !is_due {
+                    is_pending |=
+                        movable.any(|usage| balance.plan_move(map, pool, incarnation, usage).is_some());
+                    if is_pending {
+                        break;
+                    }
+                    continue;
+                }
                 let is_batch_full = planned >= batch;
-                for usage in bands.iter().filter(|usage| usage.sealed && usage.holds_data) {
+                for usage in movable {
                     if planned < batch
                         && state.may_move(now, usage.band.id)
                         && let Some(task) = balance.plan_move(map, pool, incarnation, usage)
@@ -407,7 +429,7 @@ impl Ownership {
                 healer.is_rebalancing.set(true);
             } else if is_pending {
                 is_complete = false;
-            } else {
+            } else if is_due {
                 trigger.finish();
             }
         }

@@ -348,7 +348,7 @@ pub struct HealingProgress {
     pub done_bytes: u64,
     /// Why some of the remaining data cannot move now.
     pub blocked: Option<Blocked>,
-    /// The owner has not yet planned the rebalancing for the present drives, so `rebalance_bytes` may be too low.
+    /// The owner has not yet planned the rebalancing for the present drives and volumes, so `rebalance_bytes` may be too low.
     #[doc(hidden)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_unplanned: bool,

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use weft_metadata::Status;
 use weft_state::health::{ClusterHealth, Code, VolumeStatus};
-use weft_state::map::{Drive, DriveHome, Node, Volume};
+use weft_state::map::{Drive, DriveCondition, DriveHome, Node, Volume};
 use weft_state::redundancy::VolumeHealth;
 use weft_state::report::Blocked;
 use weft_state::{ClusterMap, Feature};
@@ -103,20 +103,37 @@ impl RebuildStatus {
     }
 }
 
-/// Explains why the owners cannot tell yet whether data has to move to emptier drives.
+/// Explains why data that may have to move to emptier drives does not move yet.
 pub(crate) fn pending_rebalancing(map: &ClusterMap, health: &ClusterHealth) -> Option<String> {
     let rebalances = map.policy.rebalance_data && !map.volumes.is_empty();
-    let has_drive = |node: &Node| {
-        view::drives(map).any(|drive| drive.home == DriveHome::Node(node.id) && !drive.is_leaving())
-    };
+    let is_pooled = |drive: &&Drive| !drive.is_leaving() && map.pools.values().any(|pool| pool.uses(drive));
+    let drives = || view::drives(map).filter(is_pooled);
+    let has_drive = |node: &Node| drives().any(|drive| drive.home == DriveHome::Node(node.id));
     let mut nodes = map.nodes.values();
-    match nodes.find(|node| rebalances && node.incarnation.is_none() && has_drive(node)) {
-        Some(Node { name, .. }) => Some(format!(
+    if let Some(Node { name, .. }) =
+        nodes.find(|node| rebalances && node.incarnation.is_none() && has_drive(node))
+    {
+        return Some(format!(
             "waiting for the agent of the new server {name} to start; `weft node out {name}` gives its drives up"
-        )),
-        None => (health.recovery.progress.is_unplanned)
-            .then(|| "waiting for the owners to plan the rebalancing".to_owned()),
+        ));
     }
+    if !health.recovery.progress.is_unplanned {
+        return None;
+    }
+    let pausing = drives().find(|drive| !map.in_service(drive) || drive.condition == DriveCondition::Slow);
+    Some(match pausing {
+        Some(drive @ Drive { name, .. }) if map.in_service(drive) => {
+            format!(
+                "rebalancing is paused in the pools of {name}, which is slow; `weft drive drain {name}` empties the drive"
+            )
+        }
+        Some(Drive { name, .. }) => {
+            format!(
+                "rebalancing is paused in the pools of {name}, which is absent; `weft drive out {name}` gives the drive up"
+            )
+        }
+        None => "waiting for the owners to plan the rebalancing, which can take a minute".to_owned(),
+    })
 }
 
 /// Explains why the data of the `awaited` drives is not rebuilt yet.

@@ -32,19 +32,22 @@ pub(super) struct Balance {
     fills: Fills,
     /// The share of their total capacity that is taken.
     mean: f64,
+    /// Another drive of the pool is absent or slow, so the shares may be about to change.
+    is_paused: bool,
 }
 
 impl Balance {
-    /// Returns `None` while a drive of the pool is absent, slow or being emptied: the others' shares are about to change.
+    /// Returns `None` if the drives hold nothing, or `all` lacks a drive.
     pub(super) fn of(map: &ClusterMap, pool: &Pool, all: &Fills) -> Option<Self> {
-        let mut fills = Fills::new();
+        let (mut fills, mut is_paused) = (Fills::new(), false);
         for drive in map.drives.values().filter(|drive| pool.uses(drive)) {
             let fill = all.get(&drive.id);
             if drive.is_leaving() {
                 continue;
             }
             if !map.in_service(drive) || drive.condition != DriveCondition::Normal {
-                return None;
+                is_paused = true;
+                continue;
             }
             fills.insert(drive.id, *fill?);
         }
@@ -53,7 +56,16 @@ impl Balance {
             allocated_mib: fills.values().map(|fill| fill.allocated_mib).sum(),
         };
         let mean = total.share_with(0);
-        (mean > 0.0).then_some(Self { fills, mean })
+        (mean > 0.0).then_some(Self {
+            fills,
+            mean,
+            is_paused,
+        })
+    }
+
+    /// Whether a drive differs from the mean by more than the tolerance.
+    pub(super) fn is_uneven(&self) -> bool {
+        self.shares().any(|share| (share - 1.0).abs() > TOLERANCE)
     }
 
     fn shares(&self) -> impl Iterator<Item = f64> {
@@ -140,8 +152,10 @@ pub(super) struct Trigger {
 impl Trigger {
     /// Whether to move chunks now.
     pub(super) fn update(&mut self, now: Timestamp, balance: &Balance) -> bool {
-        let is_uneven = balance.shares().any(|share| (share - 1.0).abs() > TOLERANCE);
-        self.uneven_since = is_uneven.then(|| self.uneven_since.unwrap_or(now));
+        if balance.is_paused {
+            return false;
+        }
+        self.uneven_since = balance.is_uneven().then(|| self.uneven_since.unwrap_or(now));
         let has_lasted = self
             .uneven_since
             .is_some_and(|since| now.since(since) >= IMBALANCE_DELAY);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use weft_state::Level;
 use weft_state::events::Event;
 use weft_state::health::HealthStatus;
-use weft_state::map::{DriveState, NodeState, Origin};
+use weft_state::map::{DriveClass, DriveState, NodeState, Origin};
 
 use super::*;
 
@@ -73,6 +73,14 @@ fn rebalancing_is_pending_until_a_new_server_has_started_or_is_given_up() {
     );
     map.drives.get_mut(&DriveId(1)).unwrap().out = Some(Origin::Operator);
     assert_eq!(pending(&map), None);
+}
+
+#[test]
+fn a_new_server_whose_drives_no_pool_uses_is_not_awaited() {
+    let mut map = healing_map();
+    map.nodes.get_mut(&NodeId(1)).unwrap().incarnation = None;
+    map.drives.get_mut(&DriveId(1)).unwrap().class = DriveClass::Hdd;
+    assert_eq!(rebuild::pending_rebalancing(&map, &reported()), None);
 }
 
 #[test]

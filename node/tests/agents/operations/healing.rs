@@ -4,7 +4,7 @@ use std::fs;
 
 use weft_node::local_cluster::Agents;
 
-use super::{Follower, eventually, expect, json, verify_data, write_data};
+use super::{Follower, connect, eventually, expect, json, on_host, verify_data, write_chunk, write_data};
 use crate::common::{agents, folder, volume_with};
 
 #[test]
@@ -47,13 +47,83 @@ fn a_watch_right_after_a_join_ends_when_the_new_drive_has_its_share() {
     agents.form(3).unwrap();
     let subnqn = volume_with(&agents, "v", "64MiB", "2+1");
     write_data(&agents, &subnqn);
+    let new = join_another(&mut agents);
+    expect(&agents, "rebuild watch --timeout 10m", 0, "nothing is left");
+    let (new, old) = (allocated(&agents, new), allocated(&agents, 0));
+    assert!(2 * new >= old, "{new} and {old} bytes");
+    verify_data(&agents, &subnqn);
+}
+
+fn allocated(agents: &Agents, index: usize) -> u64 {
+    json(agents, "drive list")[index]["info"]["allocated_bytes"]
+        .as_u64()
+        .unwrap()
+}
+
+fn join_another(agents: &mut Agents) -> usize {
     let index = agents.add().unwrap();
     let address = agents.control_addresses().remove(index);
-    expect(&agents, &format!("join --agent {address}"), 0, "");
-    expect(&agents, "rebuild watch --timeout 2m", 0, "nothing is left");
-    let drives = json(&agents, "drive list");
-    let allocated = |index: usize| drives[index]["info"]["allocated_bytes"].as_u64().unwrap();
-    assert!(2 * allocated(index) >= allocated(0), "{drives}");
+    expect(agents, &format!("join --agent {address}"), 0, "");
+    index
+}
+
+#[test]
+#[ignore = ".ci/full slow"]
+fn a_watch_outlasts_a_change_of_owner_late_in_a_rebalance() {
+    let folder = folder();
+    let mut agents = agents(folder.path(), 3, 256);
+    agents.form(3).unwrap();
+    let subnqn = volume_with(&agents, "v", "128MiB", "2+1");
+    on_host(async {
+        let device = connect(&agents, &subnqn).await;
+        for chunk in 0..768 {
+            write_chunk(&device, chunk, 1).await.unwrap();
+        }
+    });
+    expect(&agents, "volume move v --to n1", 0, "");
+    expect(
+        &agents,
+        "cluster set --rebuild-min-rate 1MiB/s --rebuild-max-rate 1MiB/s",
+        0,
+        "",
+    );
+    let new = join_another(&mut agents);
+    // From half of the mean on, the drive no longer counts as new.
+    let is_late = |agents: &Agents| {
+        let total: u64 = (0..=new).map(|index| allocated(agents, index)).sum();
+        4 * allocated(agents, new) > total * 6 / 10
+    };
+    agents
+        .wait_until("the new drive has 60 % of its share", is_late)
+        .unwrap();
+    expect(&agents, "volume move v --to n2", 0, "");
+    expect(&agents, "rebuild watch --timeout 10m", 0, "nothing is left");
+    let (new, old) = (allocated(&agents, new), allocated(&agents, 0));
+    assert!(5 * new >= 4 * old, "{new} and {old} bytes");
+    verify_data(&agents, &subnqn);
+}
+
+#[test]
+#[ignore = ".ci/full slow"]
+fn a_watch_names_the_empty_drive_whose_absence_pauses_a_rebalance() {
+    let folder = folder();
+    let mut agents = agents(folder.path(), 3, 128);
+    agents.form(3).unwrap();
+    let subnqn = volume_with(&agents, "v", "64MiB", "2+1");
+    write_data(&agents, &subnqn);
+    expect(&agents, "cluster set --rebalance-data off", 0, "");
+    let (dead, new) = (join_another(&mut agents), join_another(&mut agents));
+    eventually(&agents, "health", 0, "ok");
+    expect(&agents, "rebuild watch --timeout 2m", 0, "rebalancing is off");
+    agents.kill(dead).unwrap();
+    eventually(&agents, "health", 1, "node_down");
+    expect(&agents, "cluster set --rebalance-data on", 0, "");
+    let advice = format!("drive out {}-drive1", name(&agents, dead));
+    eventually(&agents, "rebuild status", 0, &advice);
+    expect(&agents, "rebuild watch --timeout 5s", 4, "");
+    expect(&agents, &advice, 0, "");
+    expect(&agents, "rebuild watch --timeout 10m", 0, "nothing is left");
+    assert!(2 * allocated(&agents, new) >= allocated(&agents, 0));
     verify_data(&agents, &subnqn);
 }
 
