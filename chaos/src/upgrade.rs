@@ -194,17 +194,33 @@ impl<'a> Upgrade<'a> {
             Release::Old
         };
         let lagging = self.follower(other)?;
+        // Raft does not purge entries that are being sent, so the voter sometimes catches up from the log instead.
+        for _ in 0..4 {
+            if self.catches_up_by_snapshot(lagging, other)? {
+                return Ok(());
+            }
+            self.say(&format!(
+                "{} built its own snapshot; trying again",
+                self.name(lagging)
+            ));
+        }
+        bail!("{} installs no snapshot of the leader", self.name(lagging))
+    }
+
+    /// Stops a voter for two Raft snapshots of the leader. Returns whether the voter's next snapshot is the leader's.
+    fn catches_up_by_snapshot(&mut self, lagging: usize, release: Release) -> anyhow::Result<bool> {
         self.agents.terminate(&[lagging])?;
+        let before = self.snapshot(lagging);
         // The second snapshot purges the voter's position from the log. The third snapshot is then far off.
         for _ in 0..2 {
             self.propose_until_snapshot()?;
         }
-        self.start(lagging, other)?;
+        self.start(lagging, release)?;
         // Compare the files, because an agent that restarts itself resets its counter of installed snapshots.
-        self.agents.wait_until("the snapshot is installed", |_| {
-            let sent = self.agents.leader().ok().and_then(|leader| self.snapshot(leader));
-            sent.is_some() && sent == self.snapshot(lagging)
-        })
+        self.agents.wait_until("the voter has a new snapshot", |_| {
+            self.snapshot(lagging) != before
+        })?;
+        Ok(self.snapshot(lagging) == self.snapshot(self.agents.leader()?))
     }
 
     /// Returns the Raft snapshot that an agent has stored.
