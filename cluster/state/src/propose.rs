@@ -221,6 +221,13 @@ fn place_in_working_set(
     if is_patient || placed.is_err() {
         require_registrations(owner, &set, width(&placed) < wanted.geometry.k)?;
     }
+    // A working set has no drive that is leaving, so the owner may never have registered with such a drive.
+    if placed.is_err() && state.map.needs_leaving_drives(pool) {
+        let usable = state.map.drives.values().filter(|drive| {
+            pool.uses(drive) && drive.is_leaving() && state.map.in_service(drive) && drive.has_room()
+        });
+        require_registrations(owner, &Vec::from_iter(usable), true)?;
+    }
     Ok(placed)
 }
 

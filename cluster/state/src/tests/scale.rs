@@ -77,6 +77,22 @@ impl Checked {
 }
 
 #[test]
+fn an_owner_registers_with_a_draining_drive_that_its_bands_need() {
+    let mut cluster = large();
+    let volume = cluster.volume("v");
+    let node = *cluster.nodes_of(volume).first().unwrap();
+    cluster.begin(volume, node.0).unwrap();
+    for drive in cluster.state.map.drives.values_mut().skip(1) {
+        drive.draining = Some(crate::map::Origin::Operator);
+    }
+    // The first attempt registers with the working set, which is the one staying drive.
+    let granted = cluster
+        .grant_on_demand(volume)
+        .or_else(|_| cluster.grant_on_demand(volume));
+    assert!(granted.unwrap().len() >= 2);
+}
+
+#[test]
 fn volumes_keep_their_paths_when_the_cluster_outgrows_the_slots() {
     let (mut cluster, old, _) = Checked::serving();
     for index in 4..=u32::from(NODES_MAX) {
