@@ -39,7 +39,8 @@ pub(super) struct Balance {
 impl Balance {
     /// Returns `None` if the drives hold nothing, or `all` lacks a drive.
     pub(super) fn of(map: &ClusterMap, pool: &Pool, all: &Fills) -> Option<Self> {
-        let (mut fills, mut is_paused) = (Fills::new(), false);
+        let mut fills = Fills::new();
+        let mut is_paused = false;
         for drive in map.drives.values().filter(|drive| pool.uses(drive)) {
             let fill = all.get(&drive.id);
             if drive.is_leaving() {

@@ -358,7 +358,8 @@ fn rebalancing_starts_at_once_for_a_new_drive_and_otherwise_when_a_difference_la
         [true, false, true, false]
     );
     set_state(&mut map, 1, DriveState::Offline);
-    let (mut trigger, paused) = (Trigger::default(), balance(&map, 0).unwrap());
+    let mut trigger = Trigger::default();
+    let paused = balance(&map, 0).unwrap();
     assert!(paused.is_uneven());
     for seconds in [0, 3600] {
         assert!(!trigger.update(Timestamp(0).after(Duration::from_secs(seconds)), &paused));

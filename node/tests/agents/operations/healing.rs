@@ -49,7 +49,8 @@ fn a_watch_right_after_a_join_ends_when_the_new_drive_has_its_share() {
     write_data(&agents, &subnqn);
     let new = join_another(&mut agents);
     expect(&agents, "rebuild watch --timeout 10m", 0, "nothing is left");
-    let (new, old) = (allocated(&agents, new), allocated(&agents, 0));
+    let new = allocated(&agents, new);
+    let old = allocated(&agents, 0);
     assert!(2 * new >= old, "{new} and {old} bytes");
     verify_data(&agents, &subnqn);
 }
@@ -98,7 +99,8 @@ fn a_watch_outlasts_a_change_of_owner_late_in_a_rebalance() {
         .unwrap();
     expect(&agents, "volume move v --to n2", 0, "");
     expect(&agents, "rebuild watch --timeout 10m", 0, "nothing is left");
-    let (new, old) = (allocated(&agents, new), allocated(&agents, 0));
+    let new = allocated(&agents, new);
+    let old = allocated(&agents, 0);
     assert!(5 * new >= 4 * old, "{new} and {old} bytes");
     verify_data(&agents, &subnqn);
 }
@@ -112,7 +114,8 @@ fn a_watch_names_the_empty_drive_whose_absence_pauses_a_rebalance() {
     let subnqn = volume_with(&agents, "v", "64MiB", "2+1");
     write_data(&agents, &subnqn);
     expect(&agents, "cluster set --rebalance-data off", 0, "");
-    let (dead, new) = (join_another(&mut agents), join_another(&mut agents));
+    let dead = join_another(&mut agents);
+    let new = join_another(&mut agents);
     eventually(&agents, "health", 0, "ok");
     expect(&agents, "rebuild watch --timeout 2m", 0, "rebalancing is off");
     agents.kill(dead).unwrap();
