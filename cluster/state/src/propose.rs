@@ -186,7 +186,8 @@ fn place_anywhere(
     Ok(placed)
 }
 
-/// Places bands on the owner's working set. Where that falls short, any drive that it has registered with will do.
+/// Places bands on the owner's working set. Where that falls short, any drive that the owner has registered with will do.
+/// The last resort is any drive that placement accepts, such as a slow or a draining drive, which no working set has.
 fn place_in_working_set(
     state: &ClusterState,
     owner: Owner,
@@ -196,7 +197,7 @@ fn place_in_working_set(
     is_patient: bool,
     kept: Kept<'_>,
 ) -> Result<Placed, Refusal> {
-    let place_on = |topology: Topology| {
+    let place_on = |topology: Topology, wanted: &placement::Request| {
         let place = |wanted: &placement::Request| placement::propose(&topology, wanted);
         place_avoiding(
             &state.map,
@@ -209,24 +210,31 @@ fn place_in_working_set(
         .1
     };
     let set = state.working_set(owner, pool, limit, wanted.geometry.n(), wanted.chunk_size);
-    let mut placed = place_on(topology_of(state, owner.incarnation, set.iter().copied(), kept));
+    let mut placed = place_on(
+        topology_of(state, owner.incarnation, set.iter().copied(), kept),
+        wanted,
+    );
     if width(&placed) < wanted.geometry.k {
         let registered = state
             .map
             .drives
             .values()
             .filter(|drive| drive.is_registered(owner.incarnation));
-        placed = place_on(topology_of(state, owner.incarnation, registered, kept));
+        placed = place_on(topology_of(state, owner.incarnation, registered, kept), wanted);
     }
     if is_patient || placed.is_err() {
-        require_registrations(owner, &set, width(&placed) < wanted.geometry.k)?;
+        require_registrations(owner, set, width(&placed) < wanted.geometry.k)?;
     }
-    // A working set has no drive that is leaving, so the owner may never have registered with such a drive.
-    if placed.is_err() && state.map.needs_leaving_drives(pool) {
-        let usable = state.map.drives.values().filter(|drive| {
-            pool.uses(drive) && drive.is_leaving() && state.map.in_service(drive) && drive.has_room()
-        });
-        require_registrations(owner, &Vec::from_iter(usable), true)?;
+    if placed.is_err() {
+        let all = topology_of(state, owner.incarnation, state.map.drives.values(), kept);
+        let one_band = placement::Request {
+            count: 1,
+            registered_only: false,
+            ..wanted.clone()
+        };
+        let bands = place_on(all, &one_band).unwrap_or_default();
+        let drives = bands.iter().flat_map(|band| &band.drives);
+        require_registrations(owner, drives.map(|drive| &state.map.drives[drive]), true)?;
     }
     Ok(placed)
 }
@@ -248,8 +256,14 @@ fn stalled_drives(state: &ClusterState, wanted: &placement::Request, is_patient:
         .collect()
 }
 
-fn require_registrations(owner: Owner, set: &[&Drive], are_needed: bool) -> Result<(), Refusal> {
-    let lacking = set.iter().filter(|drive| !drive.is_registered(owner.incarnation));
+fn require_registrations<'a>(
+    owner: Owner,
+    drives: impl IntoIterator<Item = &'a Drive>,
+    are_needed: bool,
+) -> Result<(), Refusal> {
+    let lacking = drives
+        .into_iter()
+        .filter(|drive| !drive.is_registered(owner.incarnation));
     let drives: BTreeSet<DriveId> = lacking.map(|drive| drive.id).collect();
     match drives.is_empty() {
         true => Ok(()),

@@ -95,7 +95,7 @@ pub fn propose_replacement(state: &ClusterState, request: &ReplacementRequest) -
         }
     }
     let mut limit = state.map.rule(pool).band_limit(geometry, band.geometry);
-    let wanted = placement::Request {
+    let mut wanted = placement::Request {
         geometry: band.geometry,
         k_min: 1,
         chunk_size: band.chunk_size,
@@ -106,9 +106,11 @@ pub fn propose_replacement(state: &ClusterState, request: &ReplacementRequest) -
         seed: request.request,
     };
     let space = state.pool_space(pool);
-    let place = |wanted: &placement::Request| placement::propose_replacement(&topology, wanted, &others);
-    let attempt = |wanted| place_avoiding(&state.map, &topology, pool, wanted, avoided.clone(), place).1;
-    let mut placed = attempt(wanted.clone());
+    let attempt = |topology: &placement::Topology, wanted| {
+        let place = |wanted: &placement::Request| placement::propose_replacement(topology, wanted, &others);
+        place_avoiding(&state.map, topology, pool, wanted, avoided.clone(), place).1
+    };
+    let mut placed = attempt(&topology, wanted.clone());
     // A column beyond the limit may stay in its domain if it has to leave its drive, or if no other domain could take
     // it. Otherwise a separation that lacks space would move it from drive to drive for ever.
     let neighbours = Neighbours::of(&state.map, limit, band, request.column);
@@ -123,15 +125,18 @@ pub fn propose_replacement(state: &ClusterState, request: &ReplacementRequest) -
         && (source.is_none_or(Drive::is_leaving) || !can_separate())
     {
         limit = neighbours.permitted_limit();
-        placed = attempt(placement::Request {
-            policy: pool.policy(limit),
-            ..wanted
-        });
+        wanted.policy = pool.policy(limit);
+        placed = attempt(&topology, wanted.clone());
     }
     if is_on_demand && placed.is_err() {
         // With one more, the set has a drive that the column may move to.
         let set = state.working_set(owner, pool, limit, band.geometry.n() + 1, band.chunk_size);
-        require_registrations(owner, &set, true)?;
+        require_registrations(owner, set, true)?;
+        // As for bands, the last resort is any drive that placement accepts.
+        wanted.registered_only = false;
+        if let Ok(drive) = attempt(&super::topology(state, owner.incarnation), wanted) {
+            require_registrations(owner, [&state.map.drives[&drive]], true)?;
+        }
     }
     placed
         .map(|drive| grant(request, drive))

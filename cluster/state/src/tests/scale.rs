@@ -5,15 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weft_proto::band::{BandPurpose, ChunkSize};
-use weft_proto::id::{DriveId, DriveUuid, IncarnationId, NodeId, VolumeId};
+use weft_proto::id::{DriveId, DriveUuid, IncarnationId, NodeId, StripeNumber, VolumeId};
 
 use super::{Checked, geometry, new_node};
-use crate::command::NewDrive;
+use crate::command::{NewDrive, ReplacementRequest};
 use crate::constants::Constant;
 use crate::delta::{Changed, MapDelta, MapVersions, NodeView, ViewUpdate};
 use crate::leader::LeaderCore;
-use crate::map::{DriveClass, DriveHome, NODES_MAX, Node, Presentation, Volume};
-use crate::propose::{BandRequest, propose_bands};
+use crate::map::{
+    Drive, DriveClass, DriveCondition, DriveHome, DriveState, NODES_MAX, Node, Origin, Presentation, Volume,
+};
+use crate::propose::{BandRequest, propose_bands, propose_replacement};
 use crate::recovery::Catalog;
 use crate::{ClusterMap, Command, Level, Refusal, Reply};
 
@@ -76,20 +78,71 @@ impl Checked {
     }
 }
 
-#[test]
-fn an_owner_registers_with_a_draining_drive_that_its_bands_need() {
+/// The states in which a drive belongs to no working set, but placement uses the drive if nothing else works.
+const LAST_RESORTS: [fn(&mut Drive); 2] = [
+    |drive| drive.draining = Some(Origin::Operator),
+    |drive| drive.condition = DriveCondition::Slow,
+];
+
+/// Returns a large cluster and a volume whose owner is registered nowhere.
+fn large_with_owner() -> (Checked, VolumeId) {
     let mut cluster = large();
     let volume = cluster.volume("v");
     let node = *cluster.nodes_of(volume).first().unwrap();
     cluster.begin(volume, node.0).unwrap();
-    for drive in cluster.state.map.drives.values_mut().skip(1) {
-        drive.draining = Some(crate::map::Origin::Operator);
+    (cluster, volume)
+}
+
+#[test]
+fn an_owner_registers_outside_its_working_set_if_a_band_needs_that() {
+    for demote in LAST_RESORTS {
+        let (mut cluster, volume) = large_with_owner();
+        cluster.state.map.drives.values_mut().skip(1).for_each(demote);
+        // The first attempt registers with the working set, which has a single drive.
+        let granted = cluster
+            .grant_on_demand(volume)
+            .or_else(|_| cluster.grant_on_demand(volume));
+        assert!(granted.unwrap().len() >= 2);
     }
-    // The first attempt registers with the working set, which is the one staying drive.
-    let granted = cluster
-        .grant_on_demand(volume)
-        .or_else(|_| cluster.grant_on_demand(volume));
-    assert!(granted.unwrap().len() >= 2);
+}
+
+#[test]
+fn an_owner_registers_outside_its_working_set_if_a_rebuild_needs_that() {
+    for demote in LAST_RESORTS {
+        let (mut cluster, volume) = large_with_owner();
+        let columns = cluster.grant_on_demand(volume).unwrap();
+        let band = *cluster.state.layouts[&volume].bands.keys().next().unwrap();
+        let update = cluster.root(volume, band, &[]);
+        cluster.accept(Command::FinishTakeover {
+            update,
+            recovered: None,
+            ended_at: StripeNumber(7),
+        });
+        let drives = cluster.state.map.drives.values_mut();
+        drives.filter(|drive| drive.id != columns[0]).for_each(demote);
+        let state = DriveState::Failed;
+        cluster.accept(Command::SetDriveState {
+            drive: columns[0],
+            state,
+        });
+        let owner = cluster.state.map.volumes[&volume].phase.owner().unwrap();
+        let request = ReplacementRequest {
+            volume,
+            epoch: owner.epoch,
+            request: 99,
+            band,
+            column: 0,
+            version: 0,
+        };
+        let refusal = propose_replacement(&cluster.state, &request).unwrap_err();
+        let Refusal::RegisterFirst { drives, .. } = refusal else {
+            panic!("{refusal:?}");
+        };
+        let incarnation = owner.incarnation;
+        cluster.accept(Command::RecordRegistrations { incarnation, drives });
+        let reply = cluster.accept(propose_replacement(&cluster.state, &request).unwrap());
+        assert!(matches!(reply, Reply::Replacement(granted) if !columns.contains(&granted.chunk.drive)));
+    }
 }
 
 #[test]
