@@ -5,7 +5,7 @@
 //! bands are not included.
 //!
 //! Building the map of a whole TiB takes too long. Its size is extrapolated from the largest map that was built, at the
-//! growth rate of that map's last quarter.
+//! growth rate of that map's last quarter. The estimate is high, because the growth slows down.
 
 use std::process::{Child, Command, Stdio};
 
@@ -128,6 +128,8 @@ fn gib(blocks: u64) -> f64 {
 fn start(blocks: u64, cache_mib: usize, checkpoint_blocks: u64) -> anyhow::Result<Child> {
     Command::new(std::env::current_exe()?)
         .arg("bench-map")
+        // The allocator would return freed memory after a delay, and the extrapolation multiplies that noise by 60.
+        .env("MIMALLOC_PURGE_DELAY", "0")
         .args([
             blocks.to_string(),
             cache_mib.to_string(),
