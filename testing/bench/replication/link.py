@@ -27,6 +27,11 @@ class Namespace:
     def ip(self, arguments: str) -> None:
         subprocess.run([*self.prefix, "ip", *arguments.split()], check=True)
 
+    def limit_tcp_buffers(self, size: int) -> None:
+        """Sets the size up to which the kernel grows the buffers of a TCP connection."""
+        settings = [f"net.ipv4.tcp_wmem=4096 16384 {size}", f"net.ipv4.tcp_rmem=4096 131072 {size}"]
+        subprocess.run([*self.prefix, "sysctl", "--quiet", *settings], check=True)
+
     def add_tunnel(self) -> int:
         """Adds the device `link0`, and returns its descriptor."""
         descriptor = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)

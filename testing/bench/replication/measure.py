@@ -26,14 +26,17 @@ SCATTERED_BLOCKS = 16384
 REPETITIONS = 3
 # A source takes one point in three seconds, and a cycle would otherwise include the wait.
 POINT_GAP_SECONDS = 4
+# Large packets keep the relay's share of the processors small.
+LARGE_MTU = 65000
+# With a delay, packets as large as TCP's first receive window can keep that window from growing for many seconds.
+DELAYED_MTU = 9000
 
 
 class Bench:
     def __init__(self, program: Path, directory: Path, stack: contextlib.ExitStack) -> None:
         namespaces = [Namespace("10.93.0.1"), Namespace("10.93.0.2")]
         self.link = Link(*namespaces)
-        # Large packets keep the relay's share of the processors small.
-        self.link.set_mtu(65000)
+        self.link.set_mtu(LARGE_MTU)
         self.north = Site(program, directory / "north", namespaces[0], None)
         stack.callback(self.north.stop)
         self.devices = {}
@@ -67,17 +70,20 @@ class Bench:
         self.cycle("large")
         ratio = (self.link.bytes - before) / (SCATTERED_BLOCKS * BLOCK)
         print(f"bytes on the link / changed bytes, for scattered writes: {ratio:.3f}")
-        self.link.set_mtu(65000)
+        self.link.set_mtu(LARGE_MTU)
 
     def delay(self) -> None:
-        rates: dict[float, list[int]] = {0.0: [], 0.05: []}
+        # The keys are the round trip in ms, and the limit of the TCP buffers in MiB. The last key removes the delay.
+        rates: dict[tuple[int, int], list[int]] = {(50, 4): [], (50, 32): [], (0, 4): []}
         for _ in range(REPETITIONS):
-            for round_trip, measured in rates.items():
-                self.link.round_trip = round_trip
+            for (round_trip_ms, buffer_mib), measured in rates.items():
+                self.link.round_trip = round_trip_ms / 1000
+                self.link.set_mtu(DELAYED_MTU if round_trip_ms else LARGE_MTU)
+                for end in self.link.ends:
+                    end.limit_tcp_buffers(buffer_mib * MIB)
                 measured.append(round(DATA_BYTES["large"] / MIB / self.cycle("large", "--full")))
-        self.link.round_trip = 0.0
-        ratio = statistics.median(rates[0.05]) / statistics.median(rates[0.0])
-        print(f"MiB/s of a full copy: {rates[0.0]} without delay, {rates[0.05]} at 50 ms, ratio {ratio:.2f}")
+        for (round_trip_ms, buffer_mib), measured in rates.items():
+            print(f"MiB/s of a full copy at {round_trip_ms} ms, with TCP buffers of {buffer_mib} MiB: {measured}")
 
     def memory(self) -> None:
         for volume in DATA_BYTES:
