@@ -98,10 +98,6 @@ check_out() {
   git -C "$2" checkout --quiet --detach "$1"
 }
 
-# document OPTION...: runs rustdoc on every library. `--examples` adds the features of dev-dependencies, so that the
-# dependencies are those that Clippy has checked.
-document() { cargo doc --workspace --locked --no-deps --lib --examples --keep-going --quiet "$@"; }
-
 # as_clippy COMMAND...: runs the command in the environment of `cargo clippy -- -D warnings`. Cargo then lints each crate
 # of Weft that it compiles, and reuses the results of `cargo clippy`.
 as_clippy() {
