@@ -25,7 +25,7 @@ case $BOOT in
 1)
   truncate -s 1G /var/lib/weft/drive
   weft setup --address 127.0.0.1 --drive /var/lib/weft/drive
-  wait_for weft init --name guest --agent 127.0.0.1:7420 --voters 1
+  wait_for weft init --open --name guest --agent 127.0.0.1:7420 --voters 1
   for volume in kept plain listed raw; do wait_for weft volume create $volume --size 64MiB --ec 1+0 --no-redundancy; done
   step "the manual's lines for nvme-cli"
   weft volume attach listed --host "$(cat /etc/nvme/hostnqn)"

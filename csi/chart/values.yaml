@@ -30,7 +30,7 @@ agent:
   volumes: []
   volumeMounts: []
   # A secret with the key secret, which an agent requires until it is in a cluster. Empty for one that the operator
-  # generates if it forms the cluster. Without either, an agent obeys whoever reaches it first.
+  # generates. Without the operator too, each agent makes its own, in /etc/weft/bootstrap-secret of its pod.
   bootstrapSecret: ""
   # A secret with the key keys, for encrypted volumes.
   clusterKeySecret: ""

@@ -19,11 +19,11 @@ use anyhow::{Context as _, bail, ensure};
 use weft_client::CredentialStore;
 use weft_metadata::client::MetadataClient;
 use weft_proto::media::Media;
-use weft_security::Identity;
+use weft_security::{BootstrapSecret, Identity, files};
 
 use crate::config::fabric::HandOver;
 use crate::config::{
-    ApiConfig, Config, DriveConfig, EncryptionConfig, EngineConfig, FabricConfig, PeerConfig,
+    ApiConfig, Config, DriveConfig, EncryptionConfig, EngineConfig, FabricConfig, JoinConfig, PeerConfig,
 };
 pub use adapter::Adapter;
 
@@ -174,6 +174,12 @@ impl Agents {
             .collect()
     }
 
+    /// Agents in network namespaces take this process for one on another machine, and so need a secret.
+    fn bootstrap_secret_file(&self) -> Option<PathBuf> {
+        let is_needed = self.is_secure && !self.options.namespaces.is_empty();
+        is_needed.then(|| self.folder.join("bootstrap-secret"))
+    }
+
     fn ip_address(&self, index: usize) -> anyhow::Result<Ipv4Addr> {
         let host = u8::try_from(index + 1).context("too many nodes")?;
         let [a, b, c] = self.subnet;
@@ -214,6 +220,9 @@ impl Agents {
         let [control_listen, nvme_listen, discovery_listen, metrics_listen] = addresses;
         let folder = self.folder.join(&name);
         fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
+        if let Some(file) = self.bootstrap_secret_file().filter(|file| !file.exists()) {
+            files::write_private(&file, BootstrapSecret::generate().as_bytes())?;
+        }
         let mut drives = Vec::new();
         for drive in 1..=self.options.drives {
             let path = folder.join(format!("drive{drive}.img"));
@@ -234,6 +243,7 @@ impl Agents {
             rack: "rack1".to_owned(),
             data_dir: folder.join("data"),
             control_listen,
+            control_on_loopback: false,
             control_advertise: None,
             nvme_listen,
             nvme_advertise: None,
@@ -243,7 +253,10 @@ impl Agents {
             drives,
             engine: self.options.engine.clone(),
             fabric: self.fabric(index),
-            join: Default::default(),
+            join: JoinConfig {
+                bootstrap_secret_file: self.bootstrap_secret_file(),
+                ..JoinConfig::default()
+            },
             metrics_security: Default::default(),
             drive_directories: self.drive_directories.clone(),
             limits: Default::default(),

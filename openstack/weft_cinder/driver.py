@@ -66,7 +66,7 @@ def _set_qos_problem(volume: Volume, problem: str | None) -> None:
 class WeftDriver(driver.VolumeDriver):
     """Weft volumes, attached over NVMe/TCP."""
 
-    VERSION = "0.3.0"
+    VERSION = "0.4.0"
     CI_WIKI_NAME = "Weft"
 
     def __init__(self, *args: Any, **options: Any) -> None:

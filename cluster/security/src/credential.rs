@@ -1,5 +1,6 @@
 //! A private key with its certificates.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -11,6 +12,9 @@ use weft_state::security::{Certificate, TrustList};
 use crate::files::{self, certificate_pem};
 use crate::{Claims, Error, Key};
 
+/// Begins the line of a credential's file that has [`Credential::addresses`]. PEM allows text around its blocks.
+const ADDRESSES_LINE: &str = "Addresses of this secure cluster:";
+
 /// What a node or an operator presents, and the authority that it expects of others.
 ///
 /// Its file is PEM: the private key, the holder's certificate, the cross-certificates, the earlier authorities (which
@@ -20,6 +24,9 @@ pub struct Credential {
     key: Key,
     claims: Claims,
     pub(crate) certified: Arc<CertifiedKey>,
+    /// The control addresses at which the cluster is known to require TLS. `None` if the file does not say, so that the
+    /// cluster may be at any address.
+    pub addresses: Option<BTreeSet<String>>,
 }
 
 impl Credential {
@@ -33,6 +40,7 @@ impl Credential {
             key,
             claims,
             certified,
+            addresses: None,
         })
     }
 
@@ -82,7 +90,12 @@ impl Credential {
         let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
         let chain = CertificateDer::pem_slice_iter(text).collect::<Result<_, _>>();
         let chain = chain.map_err(|_| Error("it is not valid PEM".into()))?;
-        Self::new(Key::from_pem(text)?, chain)
+        let lines = String::from_utf8_lossy(text);
+        let addresses = lines.lines().find_map(|line| line.strip_prefix(ADDRESSES_LINE));
+        Ok(Self {
+            addresses: addresses.map(|list| list.split_whitespace().map(str::to_owned).collect()),
+            ..Self::new(Key::from_pem(text)?, chain)?
+        })
     }
 
     /// Reads a credential's file.
@@ -98,7 +111,11 @@ impl Credential {
     #[must_use]
     pub fn to_pem(&self) -> String {
         let certificates = self.certified.cert.iter().map(|der| certificate_pem(der));
-        [self.key.to_pem()].into_iter().chain(certificates).collect()
+        let addresses = self.addresses.iter().map(|addresses| {
+            let words = addresses.iter().map(|address| format!(" {address}"));
+            format!("{ADDRESSES_LINE}{}\n", String::from_iter(words))
+        });
+        addresses.chain([self.key.to_pem()]).chain(certificates).collect()
     }
 
     /// Replaces the file at `path` atomically, with mode 0600.

@@ -1,5 +1,6 @@
 //! What a process presents, and whom it trusts.
 
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -33,11 +34,22 @@ pub(crate) struct View {
     pub(crate) credentials: Vec<Credential>,
     /// Only an agent has one.
     pub(crate) trust: Option<Arc<TrustList>>,
-    /// Of an agent in no cluster, or of an operator who calls one.
+    /// Of an agent in no cluster, or of one attempt to call such an agent.
     pub(crate) bootstrap: Option<BootstrapSecret>,
+    /// Of a client that also calls agents which are in no cluster.
+    offered: Option<Bootstrap>,
     pub(crate) token: Option<(JoinToken, BareKey)>,
     /// Whether connections may do without TLS if the server has none.
     is_optional: bool,
+}
+
+/// How a client can get into agents that are in no cluster.
+#[derive(Clone, Debug, Default)]
+pub struct Bootstrap {
+    /// The secrets to try.
+    pub secrets: Vec<BootstrapSecret>,
+    /// The client works for a caller on the network, and so may not use the rights of this process's user.
+    pub is_proxy: bool,
 }
 
 impl Identity {
@@ -76,15 +88,48 @@ impl Identity {
         })
     }
 
-    /// Returns a separate identity that also calls agents which are in no cluster and have `secret`. Unless
-    /// `is_optional`, it never connects without TLS.
+    /// Returns a separate identity that also calls agents which are in no cluster. Unless `is_optional`, it never
+    /// connects without TLS.
     #[must_use]
-    pub fn with_bootstrap(&self, secret: BootstrapSecret, is_optional: bool) -> Self {
+    pub fn with_bootstrap(&self, offered: Bootstrap, is_optional: bool) -> Self {
         Self::of(View {
             is_optional,
-            bootstrap: Some(secret),
+            offered: Some(offered),
             ..View::clone(&self.view())
         })
+    }
+
+    /// Returns the identities with which to try a handshake, in their order: one for each bootstrap secret. An agent on
+    /// this machine needs no secret, because its kernel tells it who calls.
+    pub fn attempts(&self, is_on_this_machine: impl FnOnce() -> bool) -> Vec<Self> {
+        let view = self.view();
+        let Some(offered) = &view.offered else {
+            return vec![self.clone()];
+        };
+        let local = (!offered.is_proxy && is_on_this_machine()).then(BootstrapSecret::none);
+        let secrets = offered.secrets.iter().cloned().chain(local);
+        let attempts = Vec::from_iter(secrets.map(|secret| {
+            Self::of(View {
+                bootstrap: Some(secret),
+                ..View::clone(&view)
+            })
+        }));
+        if attempts.is_empty() {
+            return vec![self.clone()];
+        }
+        attempts
+    }
+
+    /// Whether this client also calls agents that are in no cluster.
+    #[must_use]
+    pub fn calls_new_agents(&self) -> bool {
+        self.view().offered.is_some()
+    }
+
+    /// Whether this is the identity of an agent that is in no cluster.
+    #[must_use]
+    pub fn is_waiting(&self) -> bool {
+        self.view().bootstrap.is_some()
     }
 
     /// Returns a separate identity that has `credential` too.
@@ -181,7 +226,7 @@ impl Identity {
         let view = self.view();
         match &view.trust {
             Some(trust) => trust.phase >= Phase::Switching,
-            None => !view.credentials.is_empty() || view.bootstrap.is_some() || view.token.is_some(),
+            None => !view.credentials.is_empty() || view.offered.is_some() || view.token.is_some(),
         }
     }
 
@@ -189,6 +234,33 @@ impl Identity {
     #[must_use]
     pub fn is_tls_optional(&self) -> bool {
         self.view().is_optional
+    }
+
+    /// Checks that no credential of this client expects a secure cluster at `address`, which has led to `server`.
+    ///
+    /// # Errors
+    /// Why the client does not connect there without TLS.
+    pub fn expect_no_secure_cluster(&self, address: &str, server: SocketAddr) -> Result<(), Denial> {
+        let presented = self.presented();
+        for credential in &self.view().credentials {
+            let cluster = credential.claims().cluster;
+            let Some(known) = &credential.addresses else {
+                return Err(Denial::WrongName(format!(
+                    "{address} has no certificate of the secure cluster {cluster}, whose stored credential does not say \
+                     yet where that cluster is; run any command on that cluster once, or move its credential out of \
+                     ~/.config/weft/credentials"
+                )));
+            };
+            // While a cluster is being made secure, its credential has no addresses and some nodes have no certificate.
+            let is_calling_it = !known.is_empty() && presented.as_ref() == Some(&credential.claims().key);
+            if is_calling_it || known.contains(address) || known.contains(&server.to_string()) {
+                return Err(Denial::WrongName(format!(
+                    "{address} belongs to the secure cluster {cluster}, and what replies there has no certificate of it; \
+                     if that cluster is gone, move its credential out of ~/.config/weft/credentials"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the key of the credential that this client has last presented to a server of that credential's cluster.
@@ -296,16 +368,15 @@ impl Identity {
     /// Decides who calls an agent's control port. `chain` is empty if the connection has no TLS or no certificate.
     ///
     /// # Errors
-    /// The caller has no key where one is needed, or not that of the bootstrap secret.
+    /// The caller has no key where one is needed, or not that of the bootstrap secret. An agent in no cluster also obeys
+    /// a caller for whom [`crate::machine::is_own_user`] holds, which the listener checks.
     pub fn access(&self, chain: &[CertificateDer<'_>]) -> Result<Access, Denial> {
         let key = chain.first().and_then(|own| public_key(own));
         if let Some(secret) = &self.view().bootstrap {
-            if secret.is_public || key.as_ref() == Some(&secret.key.public) {
+            if !secret.is_public && key.as_ref() == Some(&secret.key.public) {
                 return Ok(Access::Open);
             }
-            return Err(Denial::WrongSecret(
-                "this agent is in no cluster and has a bootstrap secret; pass it with --bootstrap-secret-file".into(),
-            ));
+            return Err(Denial::of_new_agent(&secret.key.public));
         }
         let Some(key) = key.filter(|_| self.phase() > Phase::Open) else {
             return (self.phase() < Phase::Required)
@@ -334,10 +405,13 @@ impl Identity {
         } else if let Some((token, _)) = &view.token {
             let authority = chain.iter().filter(|der| token.names_authority(der));
             certificate::verify(chain, authority.map(|der| &der[..]))?
-        } else if let Some(secret) = &view.bootstrap
-            && public_key(&chain[0]).as_ref() == Some(&secret.key.public)
-        {
-            return Ok(());
+        } else if Claims::parse(&chain[0]).is_none() {
+            let key = public_key(&chain[0]).ok_or(Denial::UnknownAuthority)?;
+            let is_expected = |secret: &BootstrapSecret| secret.is_public || secret.key.public == key;
+            if view.bootstrap.as_ref().is_some_and(is_expected) {
+                return Ok(());
+            }
+            return Err(Denial::of_new_agent(&key));
         } else {
             let claims = certificate::verify(chain, view.credentials.iter().map(Credential::authority))?;
             // Each cluster's authority speaks for that cluster alone.
@@ -356,6 +430,24 @@ impl Identity {
             Subject::Node(node) if expected.is_none_or(|expected| expected == node) => Ok(()),
             other => Err(Denial::WrongName(format!("the server is {other}"))),
         }
+    }
+}
+
+impl Denial {
+    /// Returns why an agent in no cluster that presents `key` does not obey a caller.
+    fn of_new_agent(key: &PublicKey) -> Self {
+        if *key == BootstrapSecret::none().key.public {
+            return Self::Forbidden(
+                "the agent is in no cluster and has no bootstrap secret, so it obeys only root and its own user on its \
+                 server; run the command there with sudo, or give the agent a secret with `weft setup --force`"
+                    .into(),
+            );
+        }
+        Self::WrongSecret(
+            "the agent is in no cluster, and needs its bootstrap secret, which `weft setup` keeps in \
+             /etc/weft/bootstrap-secret; pass it with --bootstrap-secret-file, or run the command on that server with sudo"
+                .into(),
+        )
     }
 }
 

@@ -132,7 +132,13 @@ pub struct BootstrapSecret {
 impl BootstrapSecret {
     const PURPOSE: &str = "weft bootstrap secret";
 
-    /// Returns the secret of an agent that has none. It hides a connection from eavesdroppers, and proves nothing.
+    /// Returns the text of a new secret.
+    #[must_use]
+    pub fn generate() -> String {
+        URL_SAFE_NO_PAD.encode(random::<SEED_BYTES>())
+    }
+
+    /// Returns the secret of an agent that has none. It makes a TLS handshake possible, and proves nothing.
     #[must_use]
     pub fn none() -> Self {
         static NONE: LazyLock<BareKey> = LazyLock::new(|| BareKey::derive(BootstrapSecret::PURPOSE, b""));

@@ -191,19 +191,48 @@ fn a_bootstrap_secret_is_proved_in_both_directions() {
     assert!(load("short").unwrap_err().to_string().contains("at least 20"));
     let agent = Identity::default();
     agent.set_waiting(load("0123456789abcdefghij\n").unwrap());
-    let operator = |secret| Identity::default().with_bootstrap(secret, false);
-    assert_eq!(
-        seen(&operator(load("0123456789abcdefghij").unwrap()), &agent).unwrap(),
-        "anybody"
-    );
-    for wrong in [load("0123456789abcdefghiX").unwrap(), BootstrapSecret::none()] {
-        assert!(matches!(
-            agent.access(&wrong.key.certified.cert),
-            Err(Denial::WrongSecret(_))
-        ));
-        assert!(handshake(&operator(wrong), &agent).is_err());
-    }
+    let attempts = |texts: &[&str], is_proxy, is_local| {
+        let secrets = texts.iter().map(|text| load(text).unwrap()).collect();
+        let operator = Identity::default().with_bootstrap(Bootstrap { secrets, is_proxy }, false);
+        operator.attempts(|| is_local)
+    };
+    let [wrong, right] = &attempts(&["0123456789abcdefghiX", "0123456789abcdefghij"], false, false)[..]
+    else {
+        panic!("one attempt for each secret");
+    };
+    assert_eq!(seen(right, &agent).unwrap(), "anybody");
+    assert!(matches!(handshake(wrong, &agent), Err(Denial::WrongSecret(_))));
     assert!(matches!(agent.access(&[]), Err(Denial::WrongSecret(_))));
+
+    // Without a secret, a client talks only to an agent on its own machine, whose listener then asks the kernel.
+    let unprotected = Identity::default();
+    unprotected.set_waiting(BootstrapSecret::none());
+    for agent in [&agent, &unprotected] {
+        assert!(handshake(&attempts(&[], false, false)[0], agent).is_err());
+        assert!(handshake(&attempts(&[], true, true)[0], agent).is_err());
+        assert!(handshake(&attempts(&[], false, true)[0], agent).unwrap().is_err());
+    }
+}
+
+#[test]
+fn a_credential_forbids_plain_connections_to_the_addresses_of_its_cluster() {
+    let mut credential = TestCluster::new(CLUSTER).credential("admin", Role::Administrator, 600);
+    let mut allows = |known: Option<&[&str]>, address, server: &str| {
+        credential.addresses = known.map(|known| known.iter().map(|&address| address.to_owned()).collect());
+        let stored = Credential::from_pem(credential.to_pem().replace('\n', "\r\n").as_bytes()).unwrap();
+        assert_eq!(stored.addresses, credential.addresses);
+        let client = Identity::of_any(vec![stored]);
+        client
+            .expect_no_secure_cluster(address, server.parse().unwrap())
+            .is_ok()
+    };
+    let known = Some(&["10.0.0.1:7420", "storage:7420"][..]);
+    assert!(!allows(known, "10.0.0.1:7420", "10.0.0.1:7420"));
+    assert!(!allows(known, "alias:7420", "10.0.0.1:7420"));
+    assert!(!allows(known, "storage:7420", "10.0.0.9:7420"));
+    assert!(allows(known, "10.0.0.9:7420", "10.0.0.9:7420"));
+    assert!(allows(Some(&[]), "10.0.0.1:7420", "10.0.0.1:7420"));
+    assert!(!allows(None, "10.0.0.9:7420", "10.0.0.9:7420"));
 }
 
 #[test]

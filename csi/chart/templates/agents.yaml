@@ -11,7 +11,7 @@
 {{- if and .Values.agent.rackLabel (hasKey $config "rack") }}
 {{- fail "set either agent.rackLabel or agent.config.rack" }}
 {{- end }}
-{{- $generated := (include "weft.operator" . | fromJson).forms | ternary (printf "%s-bootstrap" .Release.Name) "" }}
+{{- $generated := (include "weft.operator" . | fromJson).enabled | ternary (printf "%s-bootstrap" .Release.Name) "" }}
 {{- $bootstrap := .Values.agent.bootstrapSecret | default $generated }}
 {{- if .Values.agent.rackLabel }}
 {{- $global := printf "%s-%s-agent" .Release.Namespace .Release.Name }}
@@ -97,11 +97,8 @@ spec:
             {{- if .Values.agent.api }}
             - --api
             {{- end }}
-            {{- if .Values.agent.bootstrapSecret }}
+            {{- if $bootstrap }}
             - --bootstrap-secret-file=/etc/weft-bootstrap/secret
-            {{- else if $bootstrap }}
-            # The operator leaves it out for a cluster that was formed by hand.
-            - --optional-secret-file=/etc/weft-bootstrap/secret
             {{- end }}
             {{- with .Values.agent.rackLabel }}
             - {{ printf "--rack-label=%s" . | quote }}

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, header};
 use weft_client::Client;
-use weft_security::{Credential, Denial, Identity, Key, denials, unix_now};
+use weft_security::{Credential, Denial, Identity, Key, denials, machine, unix_now};
 use weft_state::security::{Phase, Role};
 
 use crate::Failure;
@@ -22,9 +22,14 @@ use crate::sessions::{SessionInfo, Sessions};
 /// Time between two attempts to renew one credential.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The peer address of a request's connection.
+/// The addresses of a request's connection.
 #[derive(Clone, Copy, Debug)]
-pub struct Remote(pub SocketAddr);
+pub struct Remote {
+    /// The client's address.
+    pub peer: SocketAddr,
+    /// The address that the client has connected to.
+    pub local: SocketAddr,
+}
 
 /// The authenticated caller of a request.
 #[derive(Clone, Debug)]
@@ -35,9 +40,20 @@ pub struct Caller {
     pub credential: Option<(String, Role)>,
     /// The private key of the caller's credential.
     pub(crate) key: Option<Key>,
+    /// The caller's connection, unless a proxy has forwarded the request.
+    direct: Option<Remote>,
 }
 
 impl Caller {
+    /// Returns the caller's client for agents that are in no cluster. Those on this machine obey this process, so the
+    /// client uses that right only for a caller that has it too.
+    pub(crate) async fn client_for_new_agents(&self) -> Client {
+        let direct = self.direct;
+        let is_own_user = move || direct.is_some_and(|from| machine::is_own_user(from.peer, from.local));
+        let is_own_user = tokio::task::spawn_blocking(is_own_user).await.unwrap_or(false);
+        self.client.clone().as_proxy(!is_own_user)
+    }
+
     /// Returns the name of the caller's credential; `None` in an open cluster.
     #[must_use]
     pub fn name(&self) -> Option<&str> {
@@ -94,7 +110,7 @@ impl Authenticator {
     pub fn new(identity: Identity, client: Client) -> Self {
         Self {
             identity,
-            anonymous: client,
+            anonymous: client.as_proxy(true),
             clients: Mutex::default(),
             sessions: Sessions::default(),
         }
@@ -115,11 +131,18 @@ impl Authenticator {
         let session = presented
             .as_ref()
             .and_then(|(_, token)| self.sessions.resume(token));
-        match (session, presented) {
+        let caller = match (session, presented) {
             (Some(key), _) => self.admit(from, None, key.map(Ok)),
             (None, Some((user, secret))) => self.admit(from, user.as_deref(), Some(parse_key(&secret))),
             (None, None) => self.admit(from, None, None),
-        }
+        };
+        let is_forwarded = ["forwarded", "x-forwarded-for", "via"]
+            .iter()
+            .any(|name| headers.contains_key(*name));
+        Ok(Caller {
+            direct: from.filter(|_| !is_forwarded),
+            ..caller?
+        })
     }
 
     /// Opens a session for the holder of the token `secret`, and returns the session and the session's token. If `user` is
@@ -157,7 +180,7 @@ impl Authenticator {
         key: Option<Result<Key, Denial>>,
     ) -> Result<Caller> {
         let phase = self.identity.phase();
-        let address = from.map_or("unknown".to_owned(), |Remote(address)| address.ip().to_string());
+        let address = from.map_or("unknown".to_owned(), |from| from.peer.ip().to_string());
         let admitted = match key {
             Some(key) if phase > Phase::Open => key.and_then(|key| self.holder_of(&key, user)),
             // Not recorded as a denial, because every console sends one request without a credential.
@@ -166,6 +189,7 @@ impl Authenticator {
                 client: self.anonymous.clone().with_actor(&format!("api@{address}")),
                 credential: None,
                 key: None,
+                direct: None,
             }),
         };
         admitted.map_err(|denial| {
@@ -218,6 +242,7 @@ impl Authenticator {
             client: known.client.clone(),
             credential: Some((name.clone(), grant.role.clone())),
             key: Some(key.clone()),
+            direct: None,
         })
     }
 }

@@ -254,6 +254,9 @@ pub(crate) async fn channel_over(link: Link, address: &str, identity: &Identity)
             .initial_connection_window_size(DISTANT_WINDOW_BYTES),
     };
     transport::connect(&endpoint, identity).await.map_err(|error| {
+        if let Some(denial) = transport::denial_in(&error) {
+            return Error::not_admitted(address, denial);
+        }
         Error::unreachable(format!(
             "cannot connect to the agent at {address} ({})",
             root_cause(&error)

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 use weft_metadata::Status;
 use weft_metadata::client::{ClientError, MetadataClient};
-use weft_security::{BootstrapSecret, Identity};
+use weft_security::{Bootstrap, BootstrapSecret, Identity};
 use weft_state::{ClusterMap, Command, Reply};
 
 use crate::agent::{IN_NO_CLUSTER, Link};
@@ -38,8 +38,7 @@ pub struct Client {
     actor: String,
     /// Whether the caller consents to changes that lower the protection or the retention of volumes.
     pub(crate) allows_less_protection: bool,
-    /// The secret to prove to agents that have not joined a cluster.
-    pub(crate) bootstrap_secret: Option<BootstrapSecret>,
+    bootstrap: Bootstrap,
     pub(crate) link: Link,
 }
 
@@ -62,7 +61,7 @@ impl Client {
             timeout: DEFAULT_TIMEOUT,
             actor: events::local_actor(),
             allows_less_protection: false,
-            bootstrap_secret: None,
+            bootstrap: Bootstrap::default(),
             link: Link::Local,
         })
     }
@@ -78,10 +77,18 @@ impl Client {
         self
     }
 
-    /// Sets the secret to prove to agents that are in no cluster.
+    /// Adds a secret to try on agents that are in no cluster.
     #[must_use]
     pub fn with_bootstrap_secret(mut self, secret: BootstrapSecret) -> Self {
-        self.bootstrap_secret = Some(secret);
+        self.bootstrap.secrets.push(secret);
+        self
+    }
+
+    /// Sets whether the client works for a caller on the network. An agent in no cluster obeys root and its own user on
+    /// its machine, and such a client does not use those rights.
+    #[must_use]
+    pub fn as_proxy(mut self, is_proxy: bool) -> Self {
+        self.bootstrap.is_proxy = is_proxy;
         self
     }
 
@@ -111,11 +118,8 @@ impl Client {
     }
 
     pub(crate) fn bootstrap_identity(&self, is_tls_optional: bool) -> Identity {
-        let secret = self
-            .bootstrap_secret
-            .clone()
-            .unwrap_or_else(BootstrapSecret::none);
-        self.identity().with_bootstrap(secret, is_tls_optional)
+        self.identity()
+            .with_bootstrap(self.bootstrap.clone(), is_tls_optional)
     }
 
     /// Fails if agents refuse this client, and none lets it in.
@@ -165,10 +169,10 @@ impl Client {
             Err(_) => {}
         }
         let address = &self.seeds[0];
-        if let Ok(agent) = self.inspect(address).await
-            && agent.state() == Some(IN_NO_CLUSTER)
-        {
-            return Err(Error::in_no_cluster(address));
+        match self.inspect(address).await {
+            Ok(agent) if agent.state() == Some(IN_NO_CLUSTER) => return Err(Error::in_no_cluster(address)),
+            Err(error) if error.is_denial() => self.check_access().await?,
+            _ => {}
         }
         self.explain(self.metadata.map().await).await
     }
@@ -266,6 +270,9 @@ impl Client {
 
     /// Finds out why no leader replied. Any reachable agent knows which other agents should be running.
     async fn diagnose(&self, error: &ClientError) -> Error {
+        if let Err(denied) = self.check_access().await {
+            return denied;
+        }
         for address in &self.seeds {
             let Ok(agent) = self.inspect(address).await else {
                 continue;

@@ -1,18 +1,12 @@
-//! Creating a cluster, joining a node to a cluster, and reading a cluster's overall status.
+//! A cluster's overall status.
 
 use std::collections::BTreeMap;
 
-use crate::{ErrorKind, IN_NO_CLUSTER};
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::time::Duration;
-use tonic::transport::Channel;
 use weft_metadata::Status;
 use weft_proto::band::{BandPurpose, Geometry};
-use weft_proto::grpc::admin::admin_client::AdminClient;
-use weft_proto::grpc::admin::{InitRequest, JoinRequest};
-use weft_proto::id::{ClusterId, NodeId};
-use weft_security::{Credential, Identity, JoinToken, Key};
+use weft_proto::id::ClusterId;
 use weft_state::ClusterMap;
 use weft_state::capacity::PoolCapacity;
 use weft_state::health::{ClusterHealth, TierStatus};
@@ -21,25 +15,11 @@ use weft_state::model::Operation;
 use weft_state::redundancy::VolumeHealth;
 use weft_state::report::IoRates;
 use weft_state::reserve::PoolSpace;
-use weft_state::security::TrustList;
 
 use crate::health::count_by_health;
 use crate::owners::Owners;
 use crate::text::as_display;
-use crate::{Client, Error, HealthReport, RebuildStatus, Result, agent, refusal, validate, view};
-
-/// The identity of an agent that has created or joined a cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
-#[non_exhaustive]
-pub struct Membership {
-    /// The cluster's ID.
-    pub cluster: String,
-    /// The ID of the agent's node.
-    #[schemars(with = "u32")]
-    pub node: NodeId,
-    /// Whether the agent was in this cluster before the request.
-    pub already_member: bool,
-}
+use crate::{Client, Error, HealthReport, RebuildStatus, Result, refusal, view};
 
 /// Health and capacity of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
@@ -180,188 +160,7 @@ impl PoolTiers {
     }
 }
 
-/// The lifetime of the join token that `Client::join` creates for an administrator.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// The settings of a cluster to create.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct InitSpec<'a> {
-    /// The cluster's name.
-    pub name: &'a str,
-    /// The number of Raft voters to aim for: 1, 3 or 5.
-    pub voters: u32,
-    /// Overwrite drives that hold data.
-    pub force: bool,
-    /// Succeed without a change if the agent is already in a cluster of this name.
-    pub if_not_exists: bool,
-}
-
 impl Client {
-    /// Creates a cluster from the agent at the control address `agent` and the drives in its configuration.
-    ///
-    /// `voters` is the number of Raft voters to aim for: 1, 3 or 5. `force` overwrites drives that hold data.
-    ///
-    /// # Errors
-    /// `Invalid` for a malformed argument. `Refused` if the agent is in a cluster, or a drive is unusable or not empty.
-    pub async fn init(&self, agent: &str, name: &str, voters: u32, force: bool) -> Result<Membership> {
-        Ok(self
-            .send_init(
-                agent,
-                InitSpec {
-                    name,
-                    voters,
-                    force,
-                    if_not_exists: false,
-                },
-                None,
-            )
-            .await?
-            .0)
-    }
-
-    /// Like [`Client::init`], but succeeds without a change if the agent is already in a cluster of this name.
-    ///
-    /// # Errors
-    /// As [`Client::init`].
-    pub async fn init_if_not_exists(
-        &self,
-        agent: &str,
-        name: &str,
-        voters: u32,
-        force: bool,
-    ) -> Result<Membership> {
-        let spec = InitSpec {
-            name,
-            voters,
-            force,
-            if_not_exists: true,
-        };
-        Ok(self.send_init(agent, spec, None).await?.0)
-    }
-
-    /// Like [`Client::init`], but the cluster is secure. Also returns the credential of the first administrator, unless
-    /// the agent was already in the cluster.
-    ///
-    /// # Errors
-    /// As [`Client::init`].
-    pub async fn init_secure(
-        &self,
-        agent: &str,
-        spec: InitSpec<'_>,
-        administrator: &str,
-    ) -> Result<(Membership, Option<Credential>)> {
-        validate::name("administrator's name", administrator)?;
-        self.send_init(agent, spec, Some(administrator)).await
-    }
-
-    async fn send_init(
-        &self,
-        agent: &str,
-        spec: InitSpec<'_>,
-        administrator: Option<&str>,
-    ) -> Result<(Membership, Option<Credential>)> {
-        validate::address(agent)?;
-        validate::cluster_name(spec.name)?;
-        validate::voters(spec.voters)?;
-        let key = administrator.map(|_| Key::generate());
-        let request = InitRequest {
-            cluster_name: spec.name.to_owned(),
-            voters: spec.voters,
-            force: spec.force,
-            if_not_exists: spec.if_not_exists,
-            administrator_key: key.as_ref().map(|key| key.public().0).unwrap_or_default(),
-            administrator_name: administrator.unwrap_or_default().to_owned(),
-        };
-        // TLS also keeps the request from reaching a release that would ignore the key and create an open cluster.
-        let mut admin = self.admin_of_new_agent(agent, key.is_some()).await?;
-        let reply = agent::reply(agent, admin.init(request).await)?;
-        let trust = serde_json::from_str::<TrustList>(&reply.trust_list).unwrap_or_default();
-        let credential = key
-            .filter(|_| !reply.already_member)
-            .map(|key| Credential::from_trust_list(&key, &trust));
-        let membership = Membership {
-            cluster: reply.cluster_id,
-            node: NodeId(reply.node_id),
-            already_member: reply.already_member,
-        };
-        Ok((membership, credential.transpose()?))
-    }
-
-    pub(crate) async fn admin_of_new_agent(
-        &self,
-        agent: &str,
-        needs_tls: bool,
-    ) -> Result<AdminClient<Channel>> {
-        let identity = match (needs_tls, &self.bootstrap_secret) {
-            (false, None) if !self.identity().dials_tls() => self.identity().clone(),
-            (false, _) => self.identity_for_any_agent(),
-            (true, _) => self.bootstrap_identity(false),
-        };
-        match agent::connect(agent, &identity).await {
-            // Ask again without TLS: the agent's reply explains the problem better than a failed handshake does.
-            Err(error) if needs_tls => match agent::inspect_patiently(agent, &Identity::default()).await {
-                Err(denied) if denied.kind() == ErrorKind::Refused && self.bootstrap_secret.is_none() => {
-                    Err(denied)
-                }
-                Ok(state) if state.state() != Some(IN_NO_CLUSTER) => {
-                    let message = format!("the agent at {agent} is in an open cluster");
-                    Err(Error::refused(message).with_hint("`weft security enable` makes that one secure"))
-                }
-                _ => Err(error),
-            },
-            connected => connected,
-        }
-    }
-
-    /// Adds the agent at the control address `agent`, and the drives in its configuration, to this client's cluster. An
-    /// agent that is already a member only learns this client's addresses. In a secure cluster the client must be an
-    /// administrator.
-    ///
-    /// # Errors
-    /// As [`Client::init`].
-    pub async fn join(&self, agent: &str, force: bool) -> Result<Membership> {
-        validate::address(agent)?;
-        // An agent that does not reply may be new, and so gets a token. If the agent is not new, the token expires unused.
-        let may_be_new = async || match agent::inspect_patiently(agent, &self.identity_for_any_agent()).await
-        {
-            Ok(state) => state.state() == Some(IN_NO_CLUSTER),
-            Err(error) => error.kind() == ErrorKind::Unreachable,
-        };
-        if !self.identity().dials_tls() || !may_be_new().await || self.map().await?.security.is_open() {
-            return self.send_join(agent, force, None).await;
-        }
-        let (_, token) = self.create_token(JOIN_TIMEOUT).await?;
-        let joined = self.send_join(agent, force, Some(&token)).await;
-        if joined.is_err() {
-            let _ = self.revoke_token(&token.id()).await;
-        }
-        joined
-    }
-
-    /// Like [`Client::join`], for a client that has a join token instead of a credential.
-    ///
-    /// # Errors
-    /// As [`Client::init`].
-    pub async fn join_with_token(&self, agent: &str, force: bool, token: &JoinToken) -> Result<Membership> {
-        validate::address(agent)?;
-        self.send_join(agent, force, Some(token)).await
-    }
-
-    async fn send_join(&self, agent: &str, force: bool, token: Option<&JoinToken>) -> Result<Membership> {
-        let request = JoinRequest {
-            members: self.seeds.clone(),
-            force,
-            token: token.map(JoinToken::reveal).unwrap_or_default(),
-        };
-        let mut admin = self.admin_of_new_agent(agent, token.is_some()).await?;
-        let reply = agent::reply(agent, admin.join(request).await)?;
-        Ok(Membership {
-            cluster: reply.cluster_id,
-            node: NodeId(reply.node_id),
-            already_member: reply.already_member,
-        })
-    }
-
     /// Returns the health and capacity of the cluster.
     pub async fn status(&self) -> Result<ClusterStatus> {
         self.status_of(self.map().await?).await

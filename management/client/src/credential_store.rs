@@ -1,10 +1,12 @@
 //! Where an operator's credentials are kept, and their renewal.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use weft_security::{Credential, Identity, files};
-use weft_state::security::Subject;
+use weft_state::ClusterMap;
+use weft_state::security::{Phase, Subject};
 
 use crate::{Client, Error, ErrorKind, Result, unix_now};
 
@@ -150,6 +152,40 @@ impl CredentialStore {
         Ok((path.clone(), renewed))
     }
 
+    /// Records in the credential that `client` has presented where its cluster is, so that later commands take no open
+    /// cluster at those addresses for it. This calls the cluster only if the client was given a new address.
+    pub async fn remember_addresses(&self, client: &Client) -> Result<()> {
+        let Some((path, own)) = self.used_by(client).filter(|_| !self.is_explicit) else {
+            return Ok(());
+        };
+        let known = own.addresses.clone().unwrap_or_default();
+        if client.seeds.iter().all(|seed| known.contains(seed))
+            && known.is_superset(&client.metadata.addresses())
+        {
+            return Ok(());
+        }
+        let map = client
+            .explain(client.metadata.map_without_volumes().await)
+            .await?;
+        change_addresses(path, |addresses| addresses.extend(client.secure_addresses(&map)))
+    }
+
+    /// Takes `addresses` out of all credentials, because an operator has made an open cluster there.
+    pub fn forget_addresses(&self, addresses: &BTreeSet<String>) -> Result<()> {
+        let has_any = |own: &Credential| {
+            own.addresses
+                .as_ref()
+                .is_some_and(|known| !known.is_disjoint(addresses))
+        };
+        let mut files = self
+            .files
+            .iter()
+            .filter(|(_, own)| !self.is_explicit && has_any(own));
+        files.try_for_each(|(path, _)| {
+            change_addresses(path, |known| known.retain(|own| !addresses.contains(own)))
+        })
+    }
+
     /// Whether `client` has used a credential that is past half its lifetime, or of a former authority.
     #[must_use]
     pub fn is_renewal_due(&self, client: &Client) -> bool {
@@ -158,7 +194,32 @@ impl CredentialStore {
     }
 }
 
+fn change_addresses(path: &Path, change: impl FnOnce(&mut BTreeSet<String>)) -> Result<()> {
+    // Read again, since the credential may have been renewed. A symbolic link stays.
+    let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    let mut credential = Credential::load(&path)?;
+    let before = credential.addresses.clone();
+    change(credential.addresses.get_or_insert_default());
+    if credential.addresses != before {
+        credential.save(&path)?;
+    }
+    Ok(())
+}
+
 impl Client {
+    /// Returns the addresses at which the cluster of `map` requires TLS: its nodes', and those that this client was given.
+    pub(crate) fn secure_addresses(&self, map: &ClusterMap) -> BTreeSet<String> {
+        let addresses = map
+            .nodes
+            .values()
+            .map(|node| &node.control_address)
+            .chain(&self.seeds);
+        addresses
+            .filter(|_| map.security.phase == Phase::Required)
+            .cloned()
+            .collect()
+    }
+
     /// Whether a renewal of `own` extends its lifetime.
     #[doc(hidden)]
     pub async fn renews(&self, own: &Credential) -> Result<bool> {
@@ -178,6 +239,8 @@ impl Client {
     /// Has the cluster sign `own`, which this client presents, again. The caller stores the result.
     pub async fn renew_credential(&self, own: &Credential) -> Result<Credential> {
         let trust = self.explain(self.metadata.renew_credential().await).await?;
-        Ok(Credential::from_trust_list(own.key(), &trust)?)
+        let mut renewed = Credential::from_trust_list(own.key(), &trust)?;
+        renewed.addresses.clone_from(&own.addresses);
+        Ok(renewed)
     }
 }

@@ -161,7 +161,9 @@ impl Client {
             .explain(self.metadata.add_credential(name, grant.clone()).await)
             .await?;
         let info = CredentialInfo::new(&map, name, trust.credentials.get(name).unwrap_or(&grant));
-        Ok((info, Credential::from_trust_list(&key, &trust)?))
+        let mut credential = Credential::from_trust_list(&key, &trust)?;
+        credential.addresses = Some(self.secure_addresses(&map));
+        Ok((info, credential))
     }
 
     /// Lists the credentials by name.

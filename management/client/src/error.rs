@@ -3,6 +3,7 @@
 use std::fmt;
 
 use weft_proto::nqn::escape;
+use weft_security::Denial;
 
 /// The result of an operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -30,6 +31,7 @@ pub struct Error {
     message: String,
     hint: Option<String>,
     is_denial: bool,
+    lacks_secret_of: Option<String>,
     limit: Option<Limit>,
 }
 
@@ -68,6 +70,12 @@ impl Error {
         self.is_denial
     }
 
+    /// Returns the address of the agent whose bootstrap secret the request has lacked.
+    #[must_use]
+    pub fn lacks_secret_of(&self) -> Option<&str> {
+        self.lacks_secret_of.as_deref()
+    }
+
     /// Returns the limit that the request has met.
     #[doc(hidden)]
     #[must_use]
@@ -88,6 +96,7 @@ impl Error {
             message: escape(&message.into()),
             hint: None,
             is_denial: false,
+            lacks_secret_of: None,
             limit: None,
         }
     }
@@ -106,7 +115,7 @@ impl Error {
         Self::new(ErrorKind::Unreachable, message)
     }
 
-    /// `reason` is a [`Denial::reason`](weft_security::Denial::reason).
+    /// `reason` is a [`Denial::reason`].
     pub(crate) fn denied(reason: &str, message: &str) -> Self {
         let error = Self {
             is_denial: true,
@@ -120,6 +129,20 @@ impl Error {
                 "get a new credential from an administrator, or run `weft credential rescue` on the leader's server",
             ),
             _ => error,
+        }
+    }
+
+    /// Creates the error of a connection to `address` that was not made because of `denial`.
+    #[must_use]
+    pub fn not_admitted(address: &str, denial: &Denial) -> Self {
+        let message = match denial {
+            Denial::WrongName(message) => message.clone(),
+            _ => format!("access denied at {address}: {denial}"),
+        };
+        Self {
+            is_denial: true,
+            lacks_secret_of: matches!(denial, Denial::WrongSecret(_)).then(|| address.to_owned()),
+            ..Self::refused(message)
         }
     }
 

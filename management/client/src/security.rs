@@ -121,7 +121,10 @@ impl Client {
         let trust = self
             .explain(self.metadata.enable_security(administrator, key.public()).await)
             .await?;
-        Ok(Some(Credential::from_trust_list(&key, &trust)?))
+        let mut credential = Credential::from_trust_list(&key, &trust)?;
+        // No node requires TLS yet.
+        credential.addresses = Some(Default::default());
+        Ok(Some(credential))
     }
 
     /// Replaces the certificate authority. Nodes get new certificates at once, and credentials when they are next used.

@@ -293,9 +293,15 @@ fn malformed_arguments_are_rejected_before_any_request() {
     }
     assert!(Client::new(Vec::<String>::new()).is_err() && Client::new(["127.0.0.1"]).is_err());
     let client = Client::new(["127.0.0.1:1"]).unwrap();
-    rejects(client.init("127.0.0.1", "name", 3, false));
-    rejects(client.init("127.0.0.1:1", "a name", 3, false));
-    rejects(client.init("127.0.0.1:1", "name", 2, false));
+    rejects(client.init("127.0.0.1", InitSpec::new("name")));
+    rejects(client.init("127.0.0.1:1", InitSpec::new("a name")));
+    rejects(client.init(
+        "127.0.0.1:1",
+        InitSpec {
+            voters: 2,
+            ..InitSpec::new("name")
+        },
+    ));
     rejects(client.join("127.0.0.1", false));
     rejects(client.create_pool("p", Geometry { k: 17, m: 1 }, DomainLevel::Node));
     rejects(client.rename_volume("v", "a:b"));
@@ -327,7 +333,7 @@ fn operations_are_send(
     fn send(_: impl Send) {}
     send(client.map());
     send(client.inspect_agent(""));
-    send(client.init("", "", 3, false));
+    send(client.init("", InitSpec::new("")));
     send(client.join("", false));
     send(client.status());
     send(client.overview());

@@ -26,30 +26,39 @@ const CLUSTER_ID: &str = "id";
 /// The pause after a failed join. Each failed join leaves a token in the cluster's history.
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Reads the agents' bootstrap secret, and creates the chart's Secret if that is missing.
-///
-/// The new Secret is empty unless `is_managed`, so that the nodes of a manually managed cluster still join without a secret.
+/// Reads the agents' bootstrap secret. Creates the chart's Secret if that is missing, and fills it if it is empty.
 pub(crate) async fn bootstrap_secret(
     release: &Release,
     settings: &Settings,
-    is_managed: bool,
-) -> anyhow::Result<Option<BootstrapSecret>> {
-    let secret: Secret = match &settings.bootstrap_secret {
-        Some(name) => release.api.require(name).await?,
-        None if settings.new_cluster.is_none() => return Ok(None),
-        None => {
-            let name = release.name("bootstrap");
-            if release.api.get::<Secret>(&name).await?.is_none() {
-                let data = is_managed.then(|| json!({ "secret": hex::encode(rand::random::<[u8; 32]>()) }));
+) -> anyhow::Result<BootstrapSecret> {
+    let name = settings
+        .bootstrap_secret
+        .clone()
+        .unwrap_or_else(|| release.name("bootstrap"));
+    if settings.bootstrap_secret.is_none() {
+        let data = json!({ "secret": BootstrapSecret::generate() });
+        match release.api.get::<Secret>(&name).await? {
+            Some(known) if known.value("secret")?.is_some() => {}
+            Some(empty) => {
+                release
+                    .api
+                    .patch::<Secret>(&empty.metadata, json!({ "stringData": data }))
+                    .await?
+            }
+            None => {
                 let new = json!({ "metadata": release.metadata(&name), "stringData": data });
                 release.api.create::<Secret>(new).await?;
             }
-            release.api.require(&name).await?
         }
-    };
-    let origin = format!("in the Secret {}", secret.metadata.name);
-    let parse = |bytes: Vec<u8>| BootstrapSecret::from_bytes(&bytes, &origin);
-    Ok(secret.value("secret")?.map(parse).transpose()?)
+    }
+    let secret: Secret = release.api.require(&name).await?;
+    let bytes = secret
+        .value("secret")?
+        .with_context(|| format!("the Secret {name} lacks the key `secret`"))?;
+    Ok(BootstrapSecret::from_bytes(
+        &bytes,
+        &format!("in the Secret {name}"),
+    )?)
 }
 
 /// Whether the operator has ever managed a cluster.
@@ -125,13 +134,13 @@ pub(crate) async fn form(
     }
     check_all_new(survey)?;
     let spec = InitSpec {
-        name: &new.name,
         voters: new.voters,
-        force: false,
-        if_not_exists: false,
+        secure: Some(true),
+        administrator: ADMINISTRATOR,
+        ..InitSpec::new(&new.name)
     };
     let address = node.address().expect("the agent has replied");
-    let formed = client.init_secure(&address, spec, ADMINISTRATOR).await;
+    let formed = client.init(&address, spec).await;
     let (membership, credential) = formed.with_context(|| format!("it cannot be begun on node {founder}"))?;
     tracing::info!(cluster = membership.cluster, node = founder, "formed the cluster");
     let credential = credential.context("the agent has sent no credential")?;

@@ -9,14 +9,14 @@ use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use serde_json::{Value, json};
 use weft_client::Client;
-use weft_security::{BootstrapSecret, Identity};
+use weft_security::{Bootstrap, BootstrapSecret, Identity};
 use weft_state::ClusterMap;
 
 use crate::api::Api;
 use crate::credentials::{self, Stored};
 use crate::forming::{self, Joiner};
 use crate::guards::Guards;
-use crate::objects::{ConfigMap, Labels, Phase, Secret};
+use crate::objects::{ConfigMap, Labels, Secret};
 use crate::stops;
 use crate::survey::{Agent, Survey};
 
@@ -33,7 +33,7 @@ pub struct Settings {
     pub release: String,
     /// The Secret with the driver's credential; `None` for an open cluster.
     pub credential_secret: Option<String>,
-    /// The user's Secret with the agents' bootstrap secret.
+    /// The user's Secret with the agents' bootstrap secret. Without it the operator creates one.
     pub bootstrap_secret: Option<String>,
     /// The cluster to form if there is none.
     pub new_cluster: Option<NewCluster>,
@@ -183,17 +183,16 @@ struct Operator {
 impl Operator {
     async fn pass(&mut self, report: &mut Report) -> anyhow::Result<()> {
         let survey = Survey::read(&self.release).await?;
+        let bootstrap = forming::bootstrap_secret(&self.release, &self.settings).await?;
         let Some(driver_secret) = self.settings.credential_secret.clone() else {
-            let bootstrap = forming::bootstrap_secret(&self.release, &self.settings, false).await?;
             let client = new_client(Identity::default(), bootstrap)?;
             return self.manage(&client, survey, report).await.map(drop);
         };
         let Some(administrator) = Stored::read(&self.release, &self.release.name("admin")).await? else {
             return self
-                .pass_without_administrator(&driver_secret, survey, report)
+                .pass_without_administrator(&driver_secret, bootstrap, survey, report)
                 .await;
         };
-        let bootstrap = forming::bootstrap_secret(&self.release, &self.settings, true).await?;
         let client = new_client(administrator.identity(), bootstrap)?;
         let cluster = self.manage(&client, survey, report).await?;
         let release = &self.release;
@@ -216,6 +215,7 @@ impl Operator {
     async fn pass_without_administrator(
         &self,
         driver_secret: &str,
+        bootstrap: BootstrapSecret,
         mut survey: Survey,
         report: &mut Report,
     ) -> anyhow::Result<()> {
@@ -225,20 +225,20 @@ impl Operator {
             release.name("admin")
         );
         let has_driver = release.api.get::<Secret>(driver_secret).await?.is_some();
-        // Agents cannot start without the chart's bootstrap Secret, unless an earlier chart has started them.
-        let is_new = !has_driver && survey.pods.iter().all(|pod| pod.status.phase == Phase::Pending);
-        let bootstrap = forming::bootstrap_secret(release, &self.settings, is_new).await?;
         if forming::is_recorded(release).await? {
             report.check("guards", Guards::read(release).await?.restore(&survey).await);
             bail!("it exists, but the operator cannot call it, so drains and upgrades wait; {remedy}");
         }
         let new = self.settings.new_cluster.as_ref().filter(|_| !has_driver);
-        let Some((new, bootstrap)) = new.zip(bootstrap) else {
+        let Some(new) = new else {
             bail!("it is managed by hand, and nothing guards its nodes; to change that, {remedy}");
         };
         // Only TLS, so that no reply counts unless the agent has proved the secret.
-        let identity = Identity::default().with_bootstrap(bootstrap.clone(), false);
-        let client = new_client(identity, Some(bootstrap))?;
+        let offered = Bootstrap {
+            secrets: vec![bootstrap.clone()],
+            is_proxy: true,
+        };
+        let client = new_client(Identity::default().with_bootstrap(offered, false), bootstrap)?;
         survey.probe(&client).await;
         if !stops::replace_idle(release, &survey).await? {
             forming::form(release, new, &client, &survey).await?;
@@ -256,8 +256,7 @@ impl Operator {
     ) -> anyhow::Result<Cluster> {
         let release = &self.release;
         let prober = client.clone().with_identity(client.identity_for_any_agent());
-        let is_plain = self.settings.credential_secret.is_none() && self.settings.bootstrap_secret.is_none();
-        survey.probe(if is_plain { client } else { &prober }).await;
+        survey.probe(&prober).await;
         // Before the cluster is called: a broken image may be what keeps it down.
         let has_replaced = stops::replace_idle(release, &survey).await?;
         let guards = Guards::read(release).await?;
@@ -280,12 +279,9 @@ impl Operator {
 }
 
 /// Returns a client that is yet to be given its addresses.
-fn new_client(identity: Identity, bootstrap: Option<BootstrapSecret>) -> anyhow::Result<Client> {
-    let client = Client::new(["unused.invalid:7420"])?
+fn new_client(identity: Identity, bootstrap: BootstrapSecret) -> anyhow::Result<Client> {
+    Ok(Client::new(["unused.invalid:7420"])?
         .with_identity(identity)
-        .with_actor("kubernetes");
-    Ok(match bootstrap {
-        Some(secret) => client.with_bootstrap_secret(secret),
-        None => client,
-    })
+        .with_actor("kubernetes")
+        .with_bootstrap_secret(bootstrap))
 }

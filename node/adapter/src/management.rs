@@ -91,7 +91,7 @@ impl Management {
     pub(super) async fn serve(self: Rc<Self>, adapter: Rc<Adapter>) {
         let failed = |error| self.status.borrow_mut().error = Some(error);
         let listener = crate::listen_when_free(self.options.listen, "management", failed).await;
-        let mut listener = BoundedListener::new(listener, Limits::ADAPTER);
+        let mut listener = BoundedListener::new(vec![listener], Limits::ADAPTER);
         let accepting = async {
             loop {
                 let (connection, peer) = listener.accept().await;

@@ -43,7 +43,7 @@ pub(super) fn install() {
 pub(super) async fn serve(address: SocketAddr, adapter: Rc<Adapter>) {
     let listener = super::listen_when_free(address, "metrics", drop).await;
     let routes = Router::new().fallback(async || Recorder::install().render());
-    tokio::spawn(axum::serve(BoundedListener::new(listener, Limits::METRICS), routes).into_future());
+    tokio::spawn(axum::serve(BoundedListener::new(vec![listener], Limits::METRICS), routes).into_future());
     while let Ok(Status { attachments, .. }) = adapter.status().await {
         let guests = attachments.iter().filter(|attachment| attachment.guest_connected);
         gauge!(ATTACHMENTS).set(attachments.len() as f64);

@@ -160,7 +160,7 @@ pub(super) struct ControlPlane {
     keys: key_store::KeyStore,
     /// The certificate authority of the local metadata service; `None` while that service is not running.
     issuer: tokio::sync::watch::Sender<Option<service::Issuer>>,
-    control_listener: TcpListener,
+    control_listeners: Vec<TcpListener>,
     nvme_listener: TcpListener,
     discovery_listener: TcpListener,
     /// Has tasks only while the agent is in no cluster.
@@ -199,8 +199,13 @@ impl ControlPlane {
             listener.set_nonblocking(true)?;
             Ok(listener)
         };
-        let control_listener = listen("control_listen", config.control_listen)?;
-        rustix::net::listen(&control_listener, CONTROL_BACKLOG).context("control_listen: cannot listen")?;
+        let mut control_listeners = vec![listen("control_listen", config.control_listen)?];
+        if let Some(address) = config.control_loopback() {
+            control_listeners.push(listen("control_on_loopback", address)?);
+        }
+        for listener in &control_listeners {
+            rustix::net::listen(listener, CONTROL_BACKLOG).context("control_listen: cannot listen")?;
+        }
         let nvme_listener = listen("nvme_listen", config.nvme_listen)?;
         let discovery_listener = listen("discovery_listen", config.discovery_listen)?;
         config.check_rdma()?;
@@ -235,7 +240,7 @@ impl ControlPlane {
             data_dir,
             data,
             security,
-            control_listener,
+            control_listeners,
             nvme_listener,
             discovery_listener,
             probe_answers: tokio::task::JoinSet::new(),
@@ -395,11 +400,9 @@ impl ControlPlane {
 
     /// Starts or replaces the gRPC server. It serves the admin service, and also the metadata service if one is given.
     fn serve_control(&mut self, service: Option<&MetadataService>) -> anyhow::Result<()> {
-        let listener = self
-            .control_listener
-            .try_clone()
-            .context("duplicate the control_listen socket")?;
-        let listener = tokio::net::TcpListener::from_std(listener).context("control_listen")?;
+        let duplicate = |listener: &TcpListener| tokio::net::TcpListener::from_std(listener.try_clone()?);
+        let listeners: Result<Vec<_>, _> = self.control_listeners.iter().map(duplicate).collect();
+        let listeners = listeners.context("duplicate the control_listen socket")?;
         let data =
             data_service::DataService::new(self.data.clone(), self.cluster_keys.clone(), &self.config.peers);
         let mut routes = Routes::new(AdminServer::new(self.admin.clone())).add_service(DataServer::new(data));
@@ -414,7 +417,7 @@ impl ControlPlane {
         self.server = Some(stop);
         supervisor::spawn("control-listener", async move {
             let ended =
-                weft_common::listener::serve_grpc(listener, routes, security, stopped.map(drop)).await;
+                weft_common::listener::serve_grpc(listeners, routes, security, stopped.map(drop)).await;
             if let Err(error) = ended {
                 supervisor::fail("control-listener", error);
             }

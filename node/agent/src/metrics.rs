@@ -125,7 +125,7 @@ pub(crate) fn serve(
         routes = access::require_credential(routes, identity.clone());
     }
     let routes = routes.route("/health", get("OK"));
-    let listener = BoundedListener::new(listener, Limits::METRICS);
+    let listener = BoundedListener::new(vec![listener], Limits::METRICS);
     if security == MetricsSecurity::None {
         supervisor::spawn("metrics-listener", axum::serve(listener, routes).into_future());
     } else {

@@ -69,13 +69,14 @@ pub(crate) struct Cli {
     pub(crate) cluster: Vec<String>,
 
     /// The credential to present. By default the command finds the cluster's credential in ~/.config/weft/credentials, and also
-    /// calls open clusters.
+    /// calls open clusters, except at the addresses of those credentials' clusters.
     #[arg(long, global = true, value_name = "FILE", env = "WEFT_CREDENTIAL")]
     pub(crate) credential: Option<PathBuf>,
 
-    /// A file with the bootstrap secret of agents that are in no cluster, for `init`, `join`, `doctor` and `recover`.
+    /// A file with the bootstrap secret of agents that are in no cluster, for `init`, `join`, `doctor` and `recover`. May be repeated.
+    /// On a terminal those commands ask for a secret that they lack. `setup` gives the agent this secret instead of a new one.
     #[arg(long, global = true, value_name = "FILE")]
-    pub(crate) bootstrap_secret_file: Option<PathBuf>,
+    pub(crate) bootstrap_secret_file: Vec<PathBuf>,
 
     /// Print JSON instead of text.
     #[arg(long, global = true)]
@@ -114,7 +115,8 @@ pub(crate) enum Command {
     /// Check the servers' kernels, limits, drives, clocks and links. The command works before `init`, and writes to no
     /// drive that holds data. Exits with 0 for ok, 1 for a warning, and 2 for an error.
     Doctor(crate::doctor::DoctorArgs),
-    /// Create a cluster from one running agent and the drives in its configuration.
+    /// Create a secure cluster from one running agent and the drives in its configuration, and store the first administrator's
+    /// credential under ~/.config/weft/credentials.
     Init {
         /// Control address of the agent.
         #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7420", value_parser = parse_address)]
@@ -131,12 +133,14 @@ pub(crate) enum Command {
         /// Succeed without a change if the agent is already in a cluster of this name.
         #[arg(long)]
         if_not_exists: bool,
-        /// Require certificates from all nodes and operators, and store the first administrator's credential under
-        /// ~/.config/weft/credentials. Without this, anybody who reaches a node can read and delete all data.
+        /// Require no certificates. Anybody who reaches a node can then read and delete all data.
+        #[arg(long, conflicts_with_all = ["secure", "administrator"])]
+        open: bool,
+        /// Require certificates from all nodes and operators, which is the default. With --if-not-exists, also refuse an open cluster.
         #[arg(long)]
         secure: bool,
-        /// The name of that credential.
-        #[arg(long, value_name = "NAME", default_value = weft_client::FIRST_ADMINISTRATOR, requires = "secure")]
+        /// The name of the first administrator's credential.
+        #[arg(long, value_name = "NAME", default_value = weft_client::FIRST_ADMINISTRATOR)]
         administrator: String,
         /// Control addresses of further agents to add at once, separated by commas.
         #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = parse_address)]

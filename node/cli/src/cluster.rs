@@ -8,9 +8,10 @@ use serde::Serialize;
 use tokio::net::TcpStream;
 use weft_client::{Client, CredentialStore, InitSpec, Membership};
 use weft_proto::id::NodeId;
-use weft_security::{JoinToken, files};
+use weft_security::{Identity, JoinToken, files};
 use weft_state::map::{ClusterMap, DriveHome, DriveState};
 
+use super::bootstrap::{self, Secrets};
 use super::exit::Exit;
 use super::{Failure, Result, Session};
 
@@ -31,35 +32,28 @@ struct Created {
 }
 
 impl Session {
-    /// With an `administrator` the cluster is secure. `others` are the agents that then join it.
-    pub(super) async fn init(
-        &self,
-        agent: &str,
-        spec: InitSpec<'_>,
-        administrator: Option<&str>,
-        others: &[String],
-    ) -> Result<()> {
-        let InitSpec {
-            name, voters, force, ..
-        } = spec;
-        wait_until_listening(agent).await;
-        let (membership, credential) = match administrator {
-            Some(administrator) => {
-                let directory = CredentialStore::prepare_directory()?;
-                let (membership, credential) = self.client.init_secure(agent, spec, administrator).await?;
-                let stored = credential.map(|credential| super::credential::store(&directory, &credential));
-                (membership, stored.transpose()?)
-            }
-            None if spec.if_not_exists => (
-                self.client.init_if_not_exists(agent, name, voters, force).await?,
-                None,
-            ),
-            None => (self.client.init(agent, name, voters, force).await?, None),
-        };
-        let (mut client, mut joined) = (self.client.at([agent])?, Vec::new());
+    /// `others` are the agents that then join the cluster.
+    pub(super) async fn init(&self, agent: &str, spec: InitSpec<'_>, others: &[String]) -> Result<()> {
+        let agents = Vec::from_iter(std::iter::once(agent).chain(others.iter().map(String::as_str)));
+        let mut secrets = Secrets::new(&self.client);
+        for agent in &agents {
+            wait_until_listening(agent).await;
+            secrets.admit(agent).await?;
+        }
+        let is_open = spec.secure == Some(false);
+        let directory = (!is_open).then(CredentialStore::prepare_directory).transpose()?;
+        let (membership, credential) = secrets.client.init(agent, spec).await?;
+        let stored = directory.zip(credential);
+        let credential = stored
+            .map(|(directory, credential)| super::credential::store(&directory, &credential))
+            .transpose()?;
+        let mut client = secrets.client.at([agent])?;
         if credential.is_some() {
             client = client.with_identity(CredentialStore::open(credential.as_deref())?.identity());
+        } else if is_open && !membership.already_member {
+            client = self.open_up(client, &agents).await?;
         }
+        let mut joined = Vec::new();
         for other in others {
             let failed = |error: weft_client::Error| {
                 let message = format!(
@@ -67,7 +61,9 @@ impl Session {
                 );
                 Failure::Error(error.kind().into(), message)
             };
-            let member = join_at_own_address(&client, other, force).await.map_err(failed)?;
+            let member = join_at_own_address(&client, other, spec.force)
+                .await
+                .map_err(failed)?;
             if std::iter::once(&membership)
                 .chain(&joined)
                 .any(|earlier| earlier.node == member.node)
@@ -78,7 +74,11 @@ impl Session {
             }
             joined.push(member);
         }
-        let is_new_and_open = administrator.is_none() && !membership.already_member;
+        agents.into_iter().for_each(bootstrap::forget);
+        let is_open = client.map().await.map_or(is_open, |map| map.security.is_open());
+        if credential.is_some() {
+            super::credential::remember_addresses(&CredentialStore::open(None)?, &client).await;
+        }
         self.output.one(
             &Created {
                 membership,
@@ -99,7 +99,7 @@ impl Session {
                     + &super::credential::stored_text(created.credential.as_deref())
             },
         );
-        if is_new_and_open {
+        if is_open {
             eprintln!(
                 "weft: warning: the cluster is open, so anybody who reaches a node can read and delete all data; \
                  `weft security enable` changes that"
@@ -108,13 +108,27 @@ impl Session {
         Ok(())
     }
 
+    /// Lets commands call the new open cluster of `agents`, even if a secure cluster had its addresses. Returns `client`
+    /// with that change.
+    async fn open_up(&self, client: Client, agents: &[&str]) -> Result<Client> {
+        let client = client.with_identity(Identity::default());
+        let nodes = client.map().await?.nodes.into_values();
+        let given = agents.iter().map(|&agent| agent.to_owned());
+        let addresses = nodes.map(|node| node.control_address).chain(given);
+        self.credentials.forget_addresses(&addresses.collect())?;
+        Ok(client)
+    }
+
     pub(super) async fn join(&self, agent: &str, force: bool, token_file: Option<&Path>) -> Result<()> {
         let token = token_file.map(read_token).transpose()?;
         wait_until_listening(agent).await;
+        let mut secrets = Secrets::new(&self.client);
+        secrets.admit(agent).await?;
         let joined = match &token {
-            Some(token) => self.client.join_with_token(agent, force, token).await?,
-            None => self.client.join(agent, force).await?,
+            Some(token) => secrets.client.join_with_token(agent, force, token).await?,
+            None => secrets.client.join(agent, force).await?,
         };
+        bootstrap::forget(agent);
         self.output.one(&joined, |joined| {
             let (cluster, node) = (&joined.cluster, joined.node);
             if joined.already_member {
@@ -169,7 +183,6 @@ fn warn_of_former_drives(map: &ClusterMap, node: NodeId) {
 
 /// Has `other` join the client's cluster. It is told the nodes' own addresses, since the client's may be a loopback one.
 async fn join_at_own_address(client: &Client, other: &str, force: bool) -> weft_client::Result<Membership> {
-    wait_until_listening(other).await;
     let nodes = client.map().await?.nodes;
     client
         .at(nodes.values().map(|node| &node.control_address))?

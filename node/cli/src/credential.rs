@@ -119,6 +119,14 @@ pub(super) fn store(directory: &Path, credential: &Credential) -> Result<PathBuf
     Ok(path)
 }
 
+/// Records where the cluster of the credential in use is. A failure is no reason to fail the command.
+pub(super) async fn remember_addresses(store: &CredentialStore, client: &weft_client::Client) {
+    let client = client.clone().with_timeout(Duration::from_secs(1));
+    if let Err(error) = store.remember_addresses(&client).await {
+        tracing::debug!("cannot record the cluster's addresses in its credential: {error}");
+    }
+}
+
 pub(super) fn stored_text(path: Option<&Path>) -> String {
     let text = |path: &Path| {
         format!(

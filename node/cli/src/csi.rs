@@ -76,7 +76,7 @@ async fn serve_metrics(address: SocketAddr) -> anyhow::Result<()> {
     let routes = Router::new().fallback(move || async move { recorder.render() });
     supervisor::spawn(
         "metrics",
-        axum::serve(BoundedListener::new(listener, Limits::METRICS), routes).into_future(),
+        axum::serve(BoundedListener::new(vec![listener], Limits::METRICS), routes).into_future(),
     );
     Ok(())
 }

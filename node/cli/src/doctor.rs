@@ -7,6 +7,7 @@ use clap::Args;
 use weft_client::{Diagnosis, DoctorOptions, Finding, Verdict, format_count};
 use weft_proto::nqn::escape;
 
+use super::bootstrap::Secrets;
 use super::values::parse_address;
 use super::{Failure, Result, Session};
 
@@ -33,10 +34,16 @@ impl Session {
         let diagnosis = match &args.config {
             Some(file) => weft_agent::doctor::examine_without_agent(file).await.into(),
             None => {
+                let mut secrets = Secrets::new(&self.client);
+                for agent in &args.agent {
+                    // An agent that refuses is a finding.
+                    let _ = secrets.admit(agent).await;
+                }
+                secrets.keep();
                 let mut options = DoctorOptions::default();
                 options.agents = args.agent;
                 options.skips_bandwidth = args.no_bandwidth;
-                self.client.doctor(&options).await?
+                secrets.client.doctor(&options).await?
             }
         };
         self.output

@@ -26,9 +26,6 @@ pub(crate) enum KubernetesCommand {
         /// The label of the Kubernetes node that has its rack.
         #[arg(long, value_name = "KEY", requires = "name", conflicts_with = "rack")]
         rack_label: Option<String>,
-        /// A file that is the agent's bootstrap secret if it exists.
-        #[arg(long, value_name = "FILE")]
-        optional_secret_file: Option<PathBuf>,
         #[command(flatten)]
         setup: SetupArgs,
     },
@@ -54,7 +51,7 @@ pub(crate) struct OperatorArgs {
     /// The Secret with the driver's credential. Without it the cluster is open.
     #[arg(long, value_name = "NAME")]
     credential_secret: Option<String>,
-    /// The Secret with the agents' bootstrap secret. Default with --form: one that the operator creates.
+    /// The Secret with the agents' bootstrap secret. Default: one that the operator creates.
     #[arg(long, value_name = "NAME")]
     bootstrap_secret: Option<String>,
     /// Form a secure cluster of this name if there is none.
@@ -125,18 +122,12 @@ impl Session {
             }
             KubernetesCommand::Setup {
                 rack_label,
-                optional_secret_file,
                 mut setup,
             } => {
                 if let Some((node, label)) = setup.name.as_ref().zip(rack_label) {
                     setup.rack = rack(node, &label).await?;
                 }
-                // Only a file that is known to be absent may leave the agent without a secret.
-                let optional = optional_secret_file.filter(|file| file.try_exists().unwrap_or(true));
-                self.setup(
-                    setup,
-                    self.bootstrap_secret_file.as_deref().or(optional.as_deref()),
-                )?;
+                self.setup(setup, self.bootstrap_secret_files.last())?;
             }
             KubernetesCommand::Guard => {
                 Signals::listen()?.next().await;

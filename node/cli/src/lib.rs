@@ -9,6 +9,7 @@ mod attach;
 mod backup;
 mod backup_schedule;
 mod bench;
+mod bootstrap;
 mod cluster;
 mod config;
 mod credential;
@@ -77,10 +78,11 @@ async fn run(cli: Cli) -> u8 {
         }
         (Ok(session), command) => {
             let result = session.run(command).await;
-            if !matches!(result, Err(Failure::Error(..)))
-                && session.credentials.is_renewal_due(&session.client)
-            {
-                session.renew_credential().await;
+            if !matches!(result, Err(Failure::Error(..))) {
+                if session.credentials.is_renewal_due(&session.client) {
+                    session.renew_credential().await;
+                }
+                credential::remember_addresses(&session.credentials, &session.client).await;
             }
             result
         }
@@ -132,7 +134,7 @@ struct Session {
     client: Client,
     credentials: CredentialStore,
     credential_file: Option<std::path::PathBuf>,
-    bootstrap_secret_file: Option<std::path::PathBuf>,
+    bootstrap_secret_files: Vec<std::path::PathBuf>,
     output: Output,
 }
 
@@ -140,14 +142,14 @@ impl Session {
     fn new(cli: &Cli, output: Output) -> Result<Self> {
         let credentials = CredentialStore::open(cli.credential.as_deref())?;
         let mut client = Client::new(&cli.cluster)?.with_identity(credentials.identity());
-        if let Some(path) = &cli.bootstrap_secret_file {
+        for path in &cli.bootstrap_secret_file {
             client = client.with_bootstrap_secret(BootstrapSecret::load(path)?);
         }
         Ok(Self {
             client,
             credentials,
             credential_file: cli.credential.clone(),
-            bootstrap_secret_file: cli.bootstrap_secret_file.clone(),
+            bootstrap_secret_files: cli.bootstrap_secret_file.clone(),
             output,
         })
     }
@@ -160,6 +162,7 @@ impl Session {
                 voters,
                 force,
                 if_not_exists,
+                open,
                 secure,
                 administrator,
                 join,
@@ -169,9 +172,10 @@ impl Session {
                     voters,
                     force,
                     if_not_exists,
+                    secure: (secure || open).then_some(secure),
+                    administrator: &administrator,
                 };
-                self.init(&agent, spec, secure.then_some(&administrator), &join)
-                    .await
+                self.init(&agent, spec, &join).await
             }
             Command::Join {
                 agent,
@@ -190,7 +194,7 @@ impl Session {
             Command::Csi(args) => self.csi(args).await,
             Command::Kubernetes(command) => self.kubernetes(command).await,
             Command::FuseExport { file } => Ok(weft_host::export::run(&file).await?),
-            Command::Setup(args) => self.setup(args, self.bootstrap_secret_file.as_deref()),
+            Command::Setup(args) => self.setup(args, self.bootstrap_secret_files.last()),
             Command::MountHelper(command) => Ok(command.run().await?),
             Command::Openapi => {
                 print_all(&format!("{:#}\n", weft_api::openapi_document()));

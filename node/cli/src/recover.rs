@@ -118,7 +118,13 @@ pub(super) async fn run(
         return Err(Failure::Error(Exit::Usage, message.into()));
     }
     let secrets = read_secrets(&args)?;
-    let mut site = Site::find(client, addresses).await?;
+    let mut bootstrap = super::bootstrap::Secrets::new(client);
+    let mut site = loop {
+        match Site::find(&bootstrap.client, addresses).await {
+            Err(recover::Error::Client(error)) => bootstrap.remedy(error)?,
+            found => break found?,
+        }
+    };
     site.given_secrets = secrets;
     site.scans_everything = args.full_scan;
     if let Some(working) = site.working_agent().map(str::to_owned) {

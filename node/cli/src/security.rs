@@ -8,7 +8,7 @@ use weft_client::parse::duration;
 use weft_client::{CredentialStore, FIRST_ADMINISTRATOR, SecurityChange, SecurityStatus, format_duration};
 use weft_state::security::Phase;
 
-use super::credential::{expiry, store, stored_text};
+use super::credential::{expiry, remember_addresses, store, stored_text};
 use super::exit::Exit;
 use super::output::{or_dash, table};
 use super::values::one_of;
@@ -102,6 +102,7 @@ impl Session {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         let status = client.security_status().await?;
+        remember_addresses(&CredentialStore::in_directory(&directory), &client).await;
         let mut result = json!(status);
         result["credential"] = json!(path);
         self.output.one(&result, |_| status_text(&status));

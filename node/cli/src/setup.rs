@@ -2,24 +2,25 @@
 
 use std::convert::identity;
 use std::fs;
-use std::io::Write as _;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::io::{IsTerminal as _, Write as _};
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use clap::Args;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
-use weft_common::config::{DEFAULT_API_PORT, DEFAULT_CONTROL_PORT, DriveConfig, preflight};
+use weft_common::config::{Config, DEFAULT_API_PORT, DEFAULT_CONTROL_PORT, DriveConfig, preflight};
+use weft_security::{BootstrapSecret, files};
 
 use super::{Result, Session};
 
 /// `weft setup`
 #[derive(Debug, Args)]
 pub(crate) struct SetupArgs {
-    /// The address at which the other servers and the hosts reach this server.
+    /// The address at which the other servers and the hosts reach this server. The agent listens only there and on loopback.
     #[arg(long, value_name = "IP")]
     pub(crate) address: IpAddr,
     /// An empty drive to give to the cluster. Repeat the option for each drive. For a name such as /dev/nvme1n1, which can change at a
@@ -65,6 +66,9 @@ const TEMPLATE: &str = include_str!("../../../packaging/agent.toml");
 /// The file that the package's service reads.
 const SERVICE_CONFIG: &str = "/etc/weft/agent.toml";
 
+/// The name of the file, beside the configuration, with the secret that `setup` makes.
+const SECRET_FILE: &str = "bootstrap-secret";
+
 /// Keys of the configuration with their values.
 type Settings = serde_json::Map<String, Value>;
 
@@ -105,17 +109,12 @@ fn data_threads() -> usize {
 /// Returns [`TEMPLATE`] with the values of `args` in place of its examples. `rename` chooses how each drive is named.
 fn configuration(
     args: &SetupArgs,
-    secret_file: Option<&Path>,
+    secret_file: &Path,
     rename: fn(DriveConfig) -> DriveConfig,
 ) -> anyhow::Result<String> {
     let quoted = |value: &dyn ToString| toml::Value::from(value.to_string()).to_string();
     let path = |path: &Path| anyhow::Ok(quoted(&weft_client::validate::path(&std::path::absolute(path)?)?));
     let at = |ip: IpAddr, port| quoted(&SocketAddr::new(ip, port));
-    let anywhere = if args.address.is_ipv4() {
-        Ipv4Addr::UNSPECIFIED.into()
-    } else {
-        Ipv6Addr::UNSPECIFIED.into()
-    };
     let mut values = [
         (
             "name",
@@ -123,18 +122,13 @@ fn configuration(
         ),
         ("rack", Some(quoted(&args.rack))),
         ("data_dir", Some(path(&args.data_dir)?)),
-        (
-            "control_listen",
-            Some(at(
-                if args.address.is_loopback() {
-                    args.address
-                } else {
-                    anywhere
-                },
-                DEFAULT_CONTROL_PORT,
-            )),
-        ),
+        ("control_listen", Some(at(args.address, DEFAULT_CONTROL_PORT))),
         ("control_advertise", Some(at(args.address, DEFAULT_CONTROL_PORT))),
+        // Several agents on one machine each have a loopback address.
+        (
+            "control_on_loopback",
+            Some((!args.address.is_loopback()).to_string()),
+        ),
         ("nvme_listen", Some(at(args.address, 4420))),
         ("discovery_listen", Some(at(args.address, 8009))),
         ("metrics_listen", Some(at(args.address, 9420))),
@@ -145,7 +139,7 @@ fn configuration(
         ),
         ("data_threads", Some(data_threads().to_string())),
         ("#key_file", args.key_file.as_deref().map(path).transpose()?),
-        ("#bootstrap_secret_file", secret_file.map(path).transpose()?),
+        ("#bootstrap_secret_file", Some(path(secret_file)?)),
     ];
     let (settings, _example_drive) = TEMPLATE
         .split_once("\n[[drive]]")
@@ -174,15 +168,44 @@ fn configuration(
     Ok(text)
 }
 
+/// Returns what the options of `setup` decide in a configuration. Who can reach the agent is left out.
+fn decided_by_options(text: &str) -> Option<String> {
+    let mut config = Config::parse(text).ok()?;
+    config.control_advertise = Some(config.control_address());
+    config.control_listen.set_ip([0; 4].into());
+    config.control_on_loopback = false;
+    config.join.bootstrap_secret_file = None;
+    toml::to_string(&config).ok()
+}
+
+/// Returns the configuration to write. Without `--force`, a file that exists stays as it is, and has to agree with `args`.
+fn new_configuration(args: &SetupArgs, given_secret: Option<&PathBuf>) -> anyhow::Result<String> {
+    let secret_file = given_secret
+        .cloned()
+        .unwrap_or_else(|| args.config.with_file_name(SECRET_FILE));
+    let stable = configuration(args, &secret_file, DriveConfig::with_stable_path)?;
+    let Some(known) = fs::read(&args.config).ok().filter(|_| !args.force) else {
+        return Ok(stable);
+    };
+    let known = String::from_utf8_lossy(&known).into_owned();
+    // The file may name the drives as they were given.
+    let as_given = configuration(args, &secret_file, identity)?;
+    let secret_of = |text: &str| Config::parse(text).ok()?.join.bootstrap_secret_file;
+    let agrees = |new: &String| {
+        decided_by_options(&known).is_some_and(|known| Some(known) == decided_by_options(new))
+            && (given_secret.is_none() || secret_of(&known) == secret_of(new))
+    };
+    ensure!(
+        agrees(&stable) || agrees(&as_given),
+        "{} exists and differs; edit it, or replace it with --force",
+        args.config.display()
+    );
+    Ok(known)
+}
+
 /// Writes the file only if it is valid and fits this machine.
 fn write(args: &SetupArgs, text: &str) -> anyhow::Result<()> {
     let file = &std::path::absolute(&args.config)?;
-    if fs::read(file).is_ok_and(|known| known != text.as_bytes()) && !args.force {
-        bail!(
-            "{} exists and differs; edit it, or replace it with --force",
-            file.display()
-        );
-    }
     let directory = file.parent().context("--config is not a file")?;
     let new = fs::create_dir_all(directory).and_then(|()| tempfile::NamedTempFile::new_in(directory));
     let mut new = new
@@ -190,8 +213,6 @@ fn write(args: &SetupArgs, text: &str) -> anyhow::Result<()> {
         .map_err(std::io::Error::from)
         .with_context(|| format!("cannot write {}; run this with sudo", file.display()))?;
     new.write_all(text.as_bytes())?;
-    // The error would name the temporary file first.
-    weft_common::config::Config::parse(text)?;
     let problems = preflight::check(new.path())?.warnings;
     ensure!(
         problems.is_empty() || args.allow_missing,
@@ -202,6 +223,17 @@ fn write(args: &SetupArgs, text: &str) -> anyhow::Result<()> {
     new.as_file().sync_all()?;
     new.persist(file)?;
     Ok(())
+}
+
+fn make_secret(file: &Path) -> anyhow::Result<()> {
+    // Others may list the directory of the configuration, which `write_private` would create for its owner alone.
+    let made = file
+        .parent()
+        .map_or(Ok(()), fs::create_dir_all)
+        .map_err(anyhow::Error::from);
+    let secret = format!("{}\n", BootstrapSecret::generate());
+    made.and_then(|()| Ok(files::write_private(file, secret.as_bytes())?))
+        .with_context(|| format!("cannot write {}; run this with sudo", file.display()))
 }
 
 fn start() -> anyhow::Result<()> {
@@ -221,19 +253,27 @@ fn start() -> anyhow::Result<()> {
 }
 
 impl Session {
-    pub(super) fn setup(&self, args: SetupArgs, secret_file: Option<&Path>) -> Result<()> {
+    pub(super) fn setup(&self, args: SetupArgs, given_secret: Option<&PathBuf>) -> Result<()> {
         if !args.no_start && args.config != Path::new(SERVICE_CONFIG) {
             return Err(anyhow::anyhow!(
                 "the service reads {SERVICE_CONFIG}; add --no-start to write another file"
             )
             .into());
         }
-        let mut text = configuration(&args, secret_file, identity)?;
-        // An earlier release stored the names as they were given. A repeated command leaves its file as it is.
-        if !fs::read(&args.config).is_ok_and(|known| known == text.as_bytes()) || args.force {
-            text = configuration(&args, secret_file, DriveConfig::with_stable_path)?;
+        let text = new_configuration(&args, given_secret)?;
+        let secret_file = Config::parse(&text)?.join.bootstrap_secret_file;
+        // A repeated command keeps the secret.
+        let own = std::path::absolute(args.config.with_file_name(SECRET_FILE)).context("--config")?;
+        let is_new = secret_file.as_ref() == Some(&own) && !own.exists();
+        if is_new {
+            make_secret(&own)?;
         }
-        write(&args, &text)?;
+        if let Err(error) = write(&args, &text) {
+            if is_new {
+                let _ = fs::remove_file(&own);
+            }
+            return Err(error.into());
+        }
         if !args.no_start {
             start()?;
         }
@@ -241,10 +281,24 @@ impl Session {
             SocketAddr::new(args.address, DEFAULT_CONTROL_PORT),
             args.config.to_string_lossy(),
         );
-        self.output.one(&json!({ "config": file, "agent": agent, "started": !args.no_start }), |_| match args.no_start {
-            true => format!("{file} written\n"),
-            false => format!("{file} written, and the agent runs at {agent}; add it to a cluster with `weft init` or `weft join`\n"),
-        });
+        let mut text = if args.no_start {
+            format!("{file} written\n")
+        } else {
+            format!(
+                "{file} written, and the agent runs at {agent}; add it to a cluster with `weft init` or `weft join`\n"
+            )
+        };
+        if let Some(secret_file) = &secret_file {
+            // Other output ends up in logs.
+            let shown = if *secret_file == own && std::io::stdout().is_terminal() {
+                String::from_utf8_lossy(files::read(&own)?.trim_ascii()).into_owned()
+            } else {
+                format!("see {}", secret_file.display())
+            };
+            text += &format!("commands on other servers ask for this server's bootstrap secret: {shown}\n");
+        }
+        let result = json!({ "config": file, "agent": agent, "started": !args.no_start, "bootstrap_secret_file": secret_file });
+        self.output.one(&result, |_| text.clone());
         Ok(())
     }
 }
@@ -255,7 +309,6 @@ mod tests {
 
     use super::*;
     use crate::args::{Cli, Command};
-    use weft_common::config::Config;
 
     #[test]
     fn the_template_is_valid_as_it_is_and_with_each_example_in_use() {
@@ -284,7 +337,7 @@ mod tests {
             let Command::Setup(args) = Cli::try_parse_from(line)?.command else {
                 unreachable!()
             };
-            Config::parse(&configuration(&args, Some(Path::new("/s")), identity)?)
+            Config::parse(&configuration(&args, Path::new("/s"), identity)?)
         };
         let settings =
             r#"{"fabric": {"data_threads": 5}, "join": {}, "api_listen": null, "drive": [{"path": "/b"}]}"#;
@@ -320,15 +373,16 @@ mod tests {
         let Command::Setup(args) = Cli::parse_from(line).command else {
             unreachable!()
         };
-        let config = Config::parse(&configuration(&args, Some(Path::new("/s")), identity).unwrap()).unwrap();
+        let config = Config::parse(&configuration(&args, Path::new("/s"), identity).unwrap()).unwrap();
         assert_eq!(
             Vec::from_iter(config.drives.iter().map(|own| own.path.to_str().unwrap())),
             [drive]
         );
         assert_eq!(
             (config.control_listen.to_string(), config.control_address()),
-            ("[::]:7420".into(), "[fd00::1]:7420".into())
+            ("[fd00::1]:7420".into(), "[fd00::1]:7420".into())
         );
+        assert_eq!(config.control_loopback(), "127.0.0.1:7420".parse().ok());
         assert_eq!(config.api_listen, "[fd00::1]:8420".parse().ok());
         assert_eq!(config.join.bootstrap_secret_file, Some("/s".into()));
     }

@@ -48,6 +48,9 @@ pub struct Config {
     /// connect is an administrator.
     #[serde(default = "default_control", deserialize_with = "addresses::listen_address")]
     pub control_listen: SocketAddr,
+    /// Whether the control port is also served at 127.0.0.1, so that commands on this server need no `--cluster`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub control_on_loopback: bool,
     /// The control address that is advertised to other nodes and clients: `HOST` or `HOST:PORT`. After parsing, the value
     /// has a port, and is also set if `control_listen` was a host name.
     #[serde(default)]
@@ -118,7 +121,8 @@ pub struct Config {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct JoinConfig {
-    /// A file with a secret that callers of `weft init`, `weft join` and `weft recover` must prove they know.
+    /// A file with the secret that callers of `weft init`, `join`, `doctor` and `recover` must prove. Root and the agent's
+    /// user on this server need none, and without this file the agent obeys only them.
     pub bootstrap_secret_file: Option<PathBuf>,
     /// A file with a join token, with which the agent joins by itself.
     pub token_file: Option<PathBuf>,
@@ -371,6 +375,7 @@ const KEYS: &[(&str, &[&str])] = &[
             "rack",
             "data_dir",
             "control_listen",
+            "control_on_loopback",
             "control_advertise",
             "nvme_listen",
             "nvme_advertise",
@@ -514,6 +519,14 @@ impl Config {
         weft_rdma::Verbs::check(Some(address.ip())).with_context(|| format!("rdma_listen = \"{address}\""))
     }
 
+    /// Returns the address that `control_on_loopback` adds, unless `control_listen` covers it.
+    #[must_use]
+    pub fn control_loopback(&self) -> Option<SocketAddr> {
+        let added = loopback(self.control_listen.port());
+        let is_covered = self.control_listen == added || self.control_listen.ip().is_unspecified();
+        (self.control_on_loopback && !is_covered).then_some(added)
+    }
+
     /// Returns the TCP listeners that have a top-level key, each with the name of that key.
     pub(crate) fn listeners(&self) -> Vec<(&'static str, SocketAddr)> {
         let always = [
@@ -524,6 +537,10 @@ impl Config {
         ];
         always
             .into_iter()
+            .chain(
+                self.control_loopback()
+                    .map(|address| ("control_on_loopback", address)),
+            )
             .chain(self.api_listen.map(|address| ("api_listen", address)))
             .collect()
     }

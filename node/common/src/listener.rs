@@ -120,21 +120,21 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A TCP listener with [`Limits`].
+/// The sockets of one TCP port, with [`Limits`].
 pub struct BoundedListener {
-    listener: TcpListener,
+    sockets: Vec<TcpListener>,
     limits: Limits,
     table: Table,
 }
 
 impl BoundedListener {
-    /// Applies `limits` to the connections of `listener`.
-    pub fn new(listener: TcpListener, limits: Limits) -> Self {
+    /// Applies `limits` to the connections of `sockets` together. There is at least one socket.
+    pub fn new(sockets: Vec<TcpListener>, limits: Limits) -> Self {
         for reason in ["idle", "evicted", "refused"] {
             limits.count(reason, 0);
         }
         Self {
-            listener,
+            sockets,
             limits,
             table: Table::default(),
         }
@@ -143,7 +143,8 @@ impl BoundedListener {
     /// Returns the next connection that there is room for.
     async fn next(&self) -> Connection {
         loop {
-            let accepted = self.listener.accept().await;
+            let accepts = self.sockets.iter().map(|socket| Box::pin(socket.accept()));
+            let (accepted, ..) = futures_util::future::select_all(accepts).await;
             let accepted = accepted.and_then(|(stream, peer)| Ok(((peer, stream.local_addr()?), stream)));
             match accepted {
                 Ok((addresses, stream)) if self.make_room(addresses.0.ip()).await => {
@@ -241,7 +242,7 @@ impl axum::serve::Listener for BoundedListener {
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
+        self.sockets[0].local_addr()
     }
 }
 

@@ -47,6 +47,9 @@ impl Agents {
     /// Builds `weft --cluster <all agents> ARGUMENTS` without running it, for a caller that does not want to wait.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.options.program);
+        if let Some(file) = self.bootstrap_secret_file() {
+            command.arg("--bootstrap-secret-file").arg(file);
+        }
         command
             .arg("--cluster")
             .arg(self.control_addresses().join(","))
@@ -91,12 +94,20 @@ impl Agents {
     pub fn form(&self, voters: u32) -> anyhow::Result<()> {
         let addresses = self.control_addresses();
         let first = addresses.first().context("no agents")?;
+        // The program may be an earlier release, whose default is an open cluster.
+        let security = if self.is_secure {
+            Some("--secure")
+        } else {
+            self.weft_ok(&["init", "--help"])?
+                .contains("--open")
+                .then_some("--open")
+        };
         // An agent that was just started may not listen yet.
         let refused = RefCell::new(String::new());
         self.wait_while_all_run("the first agent answers", |agents| {
             let voters = voters.to_string();
             let mut init = vec!["init", "--agent", first, "--name", "local", "--voters", &voters];
-            init.extend(agents.is_secure.then_some("--secure"));
+            init.extend(security);
             let output = agents.weft(&init);
             output.is_ok_and(|output| {
                 refused.replace(String::from_utf8_lossy(&output.stderr).into_owned());

@@ -41,7 +41,7 @@ fn with_pools(program: &Path, test: impl FnOnce(&mut Shell) -> anyhow::Result<()
     guest.run(&format!(
         "printf '{config}' $(node protected) $(node hung) $(node healthy) > a.toml && start a"
     ))?;
-    guest.run("wait_for weft init --name guest --agent 127.0.0.1:7420 --voters 1 && weft cluster set --node-timeout 10s")?;
+    guest.run("wait_for weft init --open --name guest --agent 127.0.0.1:7420 --voters 1 && weft cluster set --node-timeout 10s")?;
     for (pool, class) in pools {
         guest.run(&format!("weft pool create {pool} --class {class} --ec 1+1"))?;
     }

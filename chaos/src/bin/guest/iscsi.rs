@@ -55,7 +55,7 @@ fn form_cluster(guest: &mut Shell) -> anyhow::Result<()> {
         guest.run(&format!("printf '{config}' > /tmp/{name}.toml"))?;
     }
     guest.run("truncate -s 160M /tmp/file && start b && start a")?;
-    guest.run("wait_for weft init --name guest --agent 127.0.0.1:7420 --voters 1 && weft cluster set --node-timeout 10s")?;
+    guest.run("wait_for weft init --open --name guest --agent 127.0.0.1:7420 --voters 1 && weft cluster set --node-timeout 10s")?;
     guest.run("wait_for weft join --agent 127.0.0.2:7420 && wait_for is_online a")?;
     guest
         .run("has_array() { weft drive show a-a0 | grep $IQN; }; wait_for has_array")

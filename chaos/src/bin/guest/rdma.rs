@@ -73,7 +73,7 @@ fn form_cluster(guest: &mut Shell) -> anyhow::Result<()> {
     guest.run(
         "weft config check a.toml && start a && start b && start c && export WEFT_CLUSTER=127.0.0.1:7420",
     )?;
-    guest.run("wait_for weft init --name guest --agent 127.0.0.1:7420 --voters 1 && weft cluster set --node-timeout 10s")?;
+    guest.run("wait_for weft init --open --name guest --agent 127.0.0.1:7420 --voters 1 && weft cluster set --node-timeout 10s")?;
     guest.run("wait_for weft join --agent 127.0.0.2:7420 && wait_for weft join --agent 127.0.0.3:7420")?;
     guest.run("weft pool create p --ec 1+1 && weft volume create idle --pool p --size 64MiB")?;
     guest

@@ -55,7 +55,7 @@ fn form_cluster(guest: &mut Shell) -> anyhow::Result<()> {
         ))?;
         guest.run(&format!("weft agent --config {name}.toml 2> {name}.log &"))?;
     }
-    guest.run("wait_for weft init --name guest --agent 127.0.0.1:7420 --voters 1 && wait_for weft join --agent 127.0.0.2:7420")?;
+    guest.run("wait_for weft init --open --name guest --agent 127.0.0.1:7420 --voters 1 && wait_for weft join --agent 127.0.0.2:7420")?;
     guest.run("weft pool create p --ec 1+1 && wait_for weft volume create v --pool p --size 64MiB && weft volume move v --to a")?;
     guest
         .run("weft volume attach v --host $HOST | grep '^nvme.*127.0.0.1' | sh -e && wait_for test -b /dev/nvme0n1")

@@ -26,7 +26,8 @@ pub(super) fn test(program: &Path) -> anyhow::Result<()> {
         "wait_for test -b /dev/nvme0n1 && printf '{CONFIG}' > /tmp/agent.toml"
     ))?;
     guest.run("weft agent --config /tmp/agent.toml 2> /tmp/log &")?;
-    guest.run("wait_for weft init --name guest --agent 127.0.0.1:7420 --voters 1 || ! cat /tmp/log")?;
+    guest
+        .run("wait_for weft init --open --name guest --agent 127.0.0.1:7420 --voters 1 || ! cat /tmp/log")?;
     guest.run("is_warned() { weft health | grep 'its reliability is degraded'; }; wait_for is_warned || ! cat /tmp/log")?;
     let metrics = guest.run(
         "wget -qO- http://127.0.0.1:9420/metrics | grep -E '^weft_drive_(temp|crit)' | sort | cut -d' ' -f2",

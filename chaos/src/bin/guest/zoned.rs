@@ -109,7 +109,7 @@ fn form_cluster(guest: &mut Shell) -> anyhow::Result<()> {
         ))?;
         guest.run(&format!("truncate -s 1200M {name}-fast && start {name}"))?;
     }
-    guest.run("wait_for weft init --name guest --agent 127.0.0.1:7420 --voters 1 && weft cluster set --node-timeout 10s")?;
+    guest.run("wait_for weft init --open --name guest --agent 127.0.0.1:7420 --voters 1 && weft cluster set --node-timeout 10s")?;
     guest.run("wait_for weft join --agent 127.0.0.2:7420 && weft pool create fast --class scm --ec 1+1")?;
     guest.run("weft pool create bulk --class zoned --ec 1+1")?;
     expect(

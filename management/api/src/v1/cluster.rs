@@ -3,8 +3,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_client::{
-    Client, ClusterSettings, DoctorOptions, EventQuery, FIRST_ADMINISTRATOR, InitSpec, Membership,
-    SHUTDOWN_GRACE, SHUTDOWN_GRACE_MAX, SettingsChange,
+    Client, ClusterSettings, DoctorOptions, EventQuery, InitSpec, Membership, SHUTDOWN_GRACE,
+    SHUTDOWN_GRACE_MAX, SettingsChange,
 };
 use weft_security::BootstrapSecret;
 use weft_state::events::{EVENTS_MAX, Event};
@@ -76,7 +76,9 @@ pub(super) fn operations() -> Vec<Operation> {
             async |call, given: Examination| {
                 let mut options = DoctorOptions::default();
                 options.skips_bandwidth = given.no_bandwidth;
-                Ok(Json(call.client().doctor(&options).await?))
+                Ok(Json(
+                    call.caller.client_for_new_agents().await.doctor(&options).await?,
+                ))
             },
         ),
         Operation::new(
@@ -151,12 +153,12 @@ struct NewCluster {
     name: Name,
     /// The number of Raft voters. Default: 3.
     voters: Option<Voters>,
-    /// Require certificates from all nodes and operators.
-    #[serde(default)]
-    secure: bool,
+    /// Whether certificates are required from all nodes and operators. Default: they are, unless the cluster exists
+    /// and is open.
+    secure: Option<bool>,
     /// The name of a secure cluster's first credential. Default: `admin`.
     administrator: Option<Name>,
-    /// The agent's bootstrap secret, if it has one.
+    /// The agent's bootstrap secret. Root and the agent's user need none on the agent's server.
     bootstrap_secret: Option<String>,
     /// Overwrite drives that are not empty. Destroys their data.
     #[serde(default)]
@@ -172,14 +174,15 @@ struct CreatedCluster {
 }
 
 /// Returns the caller's client for an agent that is in no cluster.
-pub(super) fn bootstrap_client(call: &Call, secret: Option<String>) -> Result<Client> {
+pub(super) async fn bootstrap_client(call: &Call, secret: Option<String>) -> Result<Client> {
     let secret = secret.map(|text| BootstrapSecret::from_bytes(text.as_bytes(), "of the request"));
     let secret = secret
         .transpose()
         .map_err(|error| Failure::conflict(error.to_string()))?;
-    Ok(secret
-        .into_iter()
-        .fold(call.client().clone(), Client::with_bootstrap_secret))
+    Ok(secret.into_iter().fold(
+        call.caller.client_for_new_agents().await,
+        Client::with_bootstrap_secret,
+    ))
 }
 
 async fn init(call: Call, new: NewCluster) -> Result<Created<CreatedCluster>> {
@@ -187,28 +190,20 @@ async fn init(call: Call, new: NewCluster) -> Result<Created<CreatedCluster>> {
     if call.caller.credential.is_some() {
         call.caller.require_administrator("create a cluster").await?;
     }
-    let (client, agent) = (bootstrap_client(&call, new.bootstrap_secret)?, &new.agent);
-    let (name, voters, force) = (&new.name.0, new.voters.map_or(3, |voters| voters.0), new.force);
-    let created = match new.secure {
-        true => {
-            let spec = InitSpec {
-                name,
-                voters,
-                force,
-                if_not_exists: true,
-            };
-            let administrator = new
-                .administrator
-                .as_ref()
-                .map_or(FIRST_ADMINISTRATOR, |name| &name.0);
-            client.init_secure(agent, spec, administrator).await
-        }
-        false => client
-            .init_if_not_exists(agent, name, voters, force)
-            .await
-            .map(|membership| (membership, None)),
+    let client = bootstrap_client(&call, new.bootstrap_secret).await?;
+    let defaults = InitSpec::new(&new.name.0);
+    let spec = InitSpec {
+        voters: new.voters.map_or(defaults.voters, |voters| voters.0),
+        force: new.force,
+        if_not_exists: true,
+        secure: new.secure,
+        administrator: new
+            .administrator
+            .as_ref()
+            .map_or(defaults.administrator, |name| &name.0),
+        ..defaults
     };
-    let (membership, credential) = created.map_err(of_given_address)?;
+    let (membership, credential) = client.init(&new.agent, spec).await.map_err(of_given_address)?;
     let credential = credential.as_ref().map(Secrets::of);
     Ok(Created {
         existed: membership.already_member,

@@ -212,7 +212,7 @@ struct Holder {
 struct NewNode {
     /// The control address of the agent, as `HOST:PORT`.
     agent: String,
-    /// The agent's bootstrap secret, if it has one.
+    /// The agent's bootstrap secret. Root and the agent's user need none on the agent's server.
     bootstrap_secret: Option<String>,
     /// Overwrite drives that are not empty. Destroys their data.
     #[serde(default)]
@@ -222,7 +222,7 @@ struct NewNode {
 async fn join(call: Call, new: NewNode) -> Result<Created<Membership>> {
     // Otherwise any role could have this agent connect to addresses of its choice.
     call.caller.require_administrator("add a node").await?;
-    let client = bootstrap_client(&call, new.bootstrap_secret)?;
+    let client = bootstrap_client(&call, new.bootstrap_secret).await?;
     let object = client
         .join(&new.agent, new.force)
         .await

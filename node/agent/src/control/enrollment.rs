@@ -45,7 +45,7 @@ impl ControlPlane {
         let Some(administrator) = administrator else {
             anyhow::ensure!(
                 issuer.trust_list().cluster.is_none(),
-                "an interrupted `weft init --secure` has begun a cluster here; run it again"
+                "an interrupted `weft init` has begun a secure cluster here; run it again without --open"
             );
             self.security.set_open();
             return Ok(None);

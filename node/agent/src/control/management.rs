@@ -89,7 +89,8 @@ pub(super) fn serve(config: &Config, identity: &Identity) -> anyhow::Result<()> 
             let routes = routes
                 .merge(weft_redfish::routes(authenticator))
                 .layer(map_request(add_remote));
-            let listener = BoundedListener::new(tokio::net::TcpListener::from_std(listener)?, Limits::API);
+            let listener =
+                BoundedListener::new(vec![tokio::net::TcpListener::from_std(listener)?], Limits::API);
             http::serve(listener, port, routes).await;
             anyhow::Ok(())
         }))
@@ -103,7 +104,10 @@ pub(super) fn serve(config: &Config, identity: &Identity) -> anyhow::Result<()> 
 }
 
 async fn add_remote(ConnectInfo(peer): ConnectInfo<HttpPeer>, mut request: Request) -> Request {
-    request.extensions_mut().insert(Remote(peer.address));
+    request.extensions_mut().insert(Remote {
+        peer: peer.address,
+        local: peer.local,
+    });
     request
 }
 

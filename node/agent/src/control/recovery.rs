@@ -17,6 +17,7 @@ use weft_proto::units::{Lba, LbaRange};
 use weft_state::ClusterMap;
 use weft_state::map::Cluster;
 use weft_state::recovery::CatalogNode;
+use weft_state::security::Phase;
 use weft_volume::format::header::HeaderKey;
 
 use super::admin::{AdminError, ReplySender};
@@ -272,18 +273,26 @@ impl ControlPlane {
 
     async fn survey(&mut self) -> anyhow::Result<AgentReport> {
         let working = self.working_cluster().await;
-        self.recovery.may_read = may_need_recovery(working.as_ref());
+        self.recovery.may_read = false;
+        let may_read = may_need_recovery(working.as_ref());
         let node = self.new_node(0);
         let (name, configs) = (node.name.clone(), self.all_drive_configs()?);
         let describe = async move |state: Rc<DataThreadState>| {
             let drives = state.describe_drives(&name, &configs).await;
             (drives, state.unlisted_devices(&configs).await)
         };
-        let (drives, unlisted) = if self.recovery.may_read {
+        let (drives, unlisted) = if may_read {
             self.data.call(describe).await?
         } else {
             Default::default()
         };
+        // An agent that has lost its certificate, or whose data_dir was restored from an open time, obeys anybody.
+        if self.security.phase() == Phase::Open && !self.security.is_waiting() {
+            self.data
+                .call(async |state| state.expect_no_secure_label())
+                .await??;
+        }
+        self.recovery.may_read = may_read;
         Ok(AgentReport {
             version: weft_common::version().to_owned(),
             node: CatalogNode {
@@ -314,6 +323,8 @@ impl ControlPlane {
             may_need_recovery(self.working_cluster().await.as_ref()),
             "its cluster works again, and needs no recovery"
         );
+        // Stopping leads on to the steps that write to the drives.
+        self.survey().await?;
         let is_serving = self.data.call(async |state| {
             let data_plane = state.data_plane.borrow();
             data_plane

@@ -75,6 +75,20 @@ fn write_catalog(label: &mut Label, map: &ClusterMap) {
 }
 
 impl LocalDrive {
+    /// Refuses a drive with the label of a secure cluster. Call it before an open cluster gets the drive.
+    pub(super) fn expect_no_secure_label(&self) -> anyhow::Result<()> {
+        let label = self.label.borrow();
+        let catalog = label.as_ref().ok().and_then(|found| catalog_in(&found.label));
+        ensure!(
+            catalog.is_none_or(|catalog| !catalog.is_secure),
+            "drive {} has the label of a secure cluster, and this agent is in an open cluster, which anybody can call; to \
+             get the drive's data, stop the agent, move its data_dir away, and run `weft join` or `weft recover`; to reuse \
+             the drive, erase it on its server first, as with `blkdiscard --zeroout`",
+            self.path.display()
+        );
+        Ok(())
+    }
+
     /// Refuses a drive that was in use at a higher level than the metadata has. Such metadata reads no grant marks.
     pub(super) fn expect_level(&self, level: Level) -> anyhow::Result<()> {
         let label = self.label.borrow();

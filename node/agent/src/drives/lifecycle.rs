@@ -345,6 +345,9 @@ impl LocalDrives {
             .clone();
         local.expect_unique_label(&self.open_drives)?;
         local.expect_level(map.level)?;
+        if map.security.is_open() {
+            local.expect_no_secure_label()?;
+        }
         if local.was_searched.get() {
             expect_original(&self.records, &local, &known)
                 .await

@@ -399,6 +399,7 @@ impl ControlPlane {
         let check = cluster.clone();
         let persisted = candidate.config.clone();
         let path = persisted.path.clone();
+        let is_open = self.security.phase() < Phase::Required;
         self.data
             .call(async move |state| {
                 let config = &candidate.config;
@@ -424,6 +425,9 @@ impl ControlPlane {
                 };
                 let drive = open_and_check(candidate, name, check, force, ADD_OPEN_TIMEOUT).await?;
                 drive.expect_unique_label(&state.drives)?;
+                if is_open {
+                    drive.expect_no_secure_label()?;
+                }
                 state.drives.borrow_mut().push(drive);
                 anyhow::Ok(())
             })

@@ -73,6 +73,15 @@ impl DataThreadState {
         reports
     }
 
+    /// Fails if an open drive has the label of a secure cluster.
+    pub(crate) fn expect_no_secure_label(&self) -> anyhow::Result<()> {
+        let (drives, reopened) = (self.drives.borrow(), self.reopened.borrow());
+        drives
+            .iter()
+            .chain(reopened.iter())
+            .try_for_each(|drive| drive.expect_no_secure_label())
+    }
+
     /// Returns the labelled block devices to which none of `configs` leads. Call it after [`Self::describe_drives`]. A server that
     /// has only drive files is not searched.
     pub(crate) async fn unlisted_devices(&self, configs: &[DriveConfig]) -> Vec<UnlistedDevice> {

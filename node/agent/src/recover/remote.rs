@@ -59,6 +59,9 @@ impl Agent {
             .recover(RecoverRequest { json })
             .await
             .map_err(|status| match status.code() {
+                _ if let Some(denial) = weft_metadata::transport::denial_in(&status) => {
+                    weft_client::Error::not_admitted(address, denial).into()
+                }
                 Code::Unauthenticated => Error::Refused(format!(
                     "agent {address}: {}; give an administrator's credential, or if it knows none of those, move its \
                      data_dir away and start it again",

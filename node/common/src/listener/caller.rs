@@ -14,10 +14,10 @@ use tokio_rustls::TlsAcceptor;
 use tonic::transport::server::{Connected, TcpConnectInfo};
 use weft_metadata::access::{check_method, refuse};
 use weft_metadata::transport::{ALPN, Stream};
-use weft_security::{Access, Denial, Identity, Peer};
+use weft_security::{Access, Denial, Identity, Peer, machine};
 use weft_state::security::Phase;
 
-use super::{Connection, SharedUsage, Table, lock};
+use super::{Addresses, Connection, SharedUsage, Table, lock};
 
 /// The first byte of a TLS connection. HTTP/2 begins with a letter.
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -36,6 +36,8 @@ pub(super) struct Caller {
     peer: Option<Peer>,
     /// The connection may have a stream, which must end with the caller's rights.
     may_stream: bool,
+    /// Whether root or the agent's user has made the connection on this machine, once that was asked.
+    is_own_user: Option<bool>,
 }
 
 fn recheck(identity: &Identity, peer: &Peer) -> Result<(), Denial> {
@@ -59,14 +61,26 @@ fn identify(identity: &Identity, usage: &SharedUsage) -> Result<Access, Denial> 
     Ok(access)
 }
 
+async fn is_own_user(usage: &SharedUsage, (peer, local): Addresses) -> bool {
+    if let Some(known) = lock(usage).caller.is_own_user {
+        return known;
+    }
+    let found = tokio::task::spawn_blocking(move || machine::is_own_user(peer, local)).await;
+    *lock(usage).caller.is_own_user.insert(found.unwrap_or(false))
+}
+
 /// Returns who calls the method at `path`, if that is allowed.
 pub(super) async fn authorise(
     identity: &Identity,
     usage: &SharedUsage,
+    addresses: Addresses,
     path: &str,
 ) -> Result<Access, Denial> {
     let mut changes = identity.changes();
-    let mut access = identify(identity, usage)?;
+    let mut access = match identify(identity, usage) {
+        Err(_) if identity.is_waiting() && is_own_user(usage, addresses).await => Access::Open,
+        identified => identified?,
+    };
     let deadline = tokio::time::Instant::now() + TRUST_LIST_WAIT;
     while matches!(access, Access::Stranger(_, Denial::NotKnownYet))
         && tokio::time::timeout_at(deadline, changes.changed()).await.is_ok()

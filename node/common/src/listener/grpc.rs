@@ -67,13 +67,13 @@ struct BulkSignal(Arc<Notify>);
 
 /// Serves `routes` on the control port until `stop` completes and the calls in progress have ended.
 pub async fn serve_grpc(
-    listener: TcpListener,
+    listeners: Vec<TcpListener>,
     routes: Routes,
     identity: Identity,
     stop: impl Future<Output = ()>,
 ) -> Result<(), tonic::transport::Error> {
     serve(
-        BoundedListener::new(listener, Limits::CONTROL),
+        BoundedListener::new(listeners, Limits::CONTROL),
         routes,
         identity,
         stop,
@@ -163,12 +163,13 @@ async fn run_on(runtime: &Runtime, work: BoxFuture<'static, ()>) {
 async fn handle(table: Table, identity: Identity, quotas: Quotas, request: Request, next: Next) -> Response {
     let info = request.extensions().get::<TcpConnectInfo>();
     let addresses = info.and_then(|info| info.remote_addr.zip(info.local_addr));
-    let Some(usage) = addresses.and_then(|addresses| lock(&table).get(&addresses).cloned()) else {
+    let usage = addresses.and_then(|addresses| lock(&table).get(&addresses).cloned());
+    let Some((usage, addresses)) = usage.zip(addresses) else {
         return Status::unavailable("the connection is closing").into_http();
     };
-    let access = match authorise(&identity, &usage, request.uri().path()).await {
+    let access = match authorise(&identity, &usage, addresses, request.uri().path()).await {
         Ok(access) => access,
-        Err(denial) => return refuse(addresses.map(|(from, _)| from), &denial).into_http(),
+        Err(denial) => return refuse(Some(addresses.0), &denial).into_http(),
     };
     let call = (!matches!(access, Access::Stranger(..))).then(|| Call::start(usage));
     if let Some(BulkSignal(signal)) = request.extensions().get()

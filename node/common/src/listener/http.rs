@@ -60,6 +60,8 @@ pub fn node_tls(identity: &Identity) -> Option<Arc<ServerConfig>> {
 pub struct HttpPeer {
     /// The client's address.
     pub address: SocketAddr,
+    /// The address that the client has connected to.
+    pub local: SocketAddr,
     /// The certificates whose key it has proved. Nobody has judged them.
     pub chain: Arc<[CertificateDer<'static>]>,
     usage: SharedUsage,
@@ -142,6 +144,7 @@ async fn track(ConnectInfo(peer): ConnectInfo<HttpPeer>, request: Request, next:
 async fn handshake<P: Policy>(connection: Connection, policy: &P) -> Option<(Box<dyn Stream>, HttpPeer)> {
     let mut peer = HttpPeer {
         address: connection.addresses.0,
+        local: connection.addresses.1,
         chain: Arc::default(),
         usage: Arc::clone(&connection.usage),
     };

@@ -13,7 +13,7 @@ use super::*;
 async fn endless_server(limits: Limits) -> (SocketAddr, Table) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let listener = BoundedListener::new(listener, limits);
+    let listener = BoundedListener::new(vec![listener], limits);
     let table = Arc::clone(&listener.table);
     let endless = async || Body::from_stream(futures_util::stream::pending::<Result<Bytes, Infallible>>());
     let routes = Router::new().fallback(endless).into();
@@ -98,7 +98,7 @@ async fn only_a_connection_that_carries_volume_data_leaves_the_callers_thread() 
     let routes =
         Router::new().fallback(async || [("thread", std::thread::current().name().unwrap().to_owned())]);
     tokio::spawn(serve_grpc(
-        listener,
+        vec![listener],
         routes.into(),
         Default::default(),
         std::future::pending(),
