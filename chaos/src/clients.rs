@@ -166,14 +166,40 @@ pub fn hosts(volume: u16) -> impl Iterator<Item = u16> {
     volume * count..(volume + 1) * count
 }
 
+/// The secrets that a cluster has issued, by the number of the host.
+static SECRETS: Mutex<BTreeMap<u16, weft_auth::Keys>> = Mutex::new(BTreeMap::new());
+
+fn secrets() -> std::sync::MutexGuard<'static, BTreeMap<u16, weft_auth::Keys>> {
+    SECRETS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Makes a host prove `secret` from now on.
+///
+/// # Errors
+/// The secret is malformed.
+pub fn set_secret(host: u16, secret: &str) -> anyhow::Result<()> {
+    let keys = weft_auth::Keys {
+        host: secret.parse()?,
+        controller: None,
+    };
+    secrets().insert(host, keys);
+    Ok(())
+}
+
 pub(crate) fn connect_options(host: u16, address: SocketAddr, subnqn: &Nqn) -> ConnectOptions {
+    let keyring = secrets()
+        .get(&host)
+        .map(|keys| weft_initiator::Keyring::fixed(vec![keys.clone()]));
     let mut id = *b"weft-chaos-host\0";
     id[15] = u8::try_from(host).expect("few hosts");
     let host = HostIdentity {
         hostnqn: host_nqn(host),
         hostid: HostId(id),
     };
-    ConnectOptions::new(address, subnqn.clone(), host)
+    ConnectOptions {
+        keyring,
+        ..ConnectOptions::new(address, subnqn.clone(), host)
+    }
 }
 
 /// Runs the clients of all volumes on this thread until the watch says stop, with pauses of up to `think_max` between

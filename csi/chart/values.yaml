@@ -34,6 +34,8 @@ agent:
   bootstrapSecret: ""
   # A secret with the key keys, for encrypted volumes.
   clusterKeySecret: ""
+  # Have the Prometheus operator scrape the agents, if it is installed and Weft's operator forms the cluster.
+  serviceMonitor: true
   # The CPU request is the agent's weight against other pods: request a core for each data thread. A CPU limit throttles
   # the agent. See docs/operating/workloads.md.
   resources:
@@ -59,6 +61,9 @@ driver:
   attach: kernel
   # tcp, or rdma if the agents have rdma_listen and the nodes the module nvme-rdma.
   transport: tcp
+  # For nodes whose kernel has no NVMe authentication: the networks from which the agents see them connect, if those are
+  # not the nodes' own addresses, as behind a NAT.
+  from: []
   controllerReplicas: 2
   nodeSelector: {}
   tolerations:

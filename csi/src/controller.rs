@@ -1,9 +1,10 @@
 //! The controller service.
 
 use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tonic::{Code, Request, Response, Status};
-use weft_client::{Client, Limit};
+use weft_client::{Authentication, Client, HostSpec, Limit};
 use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
 use weft_proto::units::MIB;
@@ -11,6 +12,7 @@ use weft_state::Feature;
 use weft_state::secrets::{Holder, SecretChange, SecretSet};
 
 use crate::parameters::Parameters;
+use crate::proof;
 use crate::proto::controller_server::Controller;
 use crate::proto::*;
 use crate::request::{
@@ -39,6 +41,9 @@ pub(crate) struct ControllerService {
     client: Client,
     busy: Busy,
     transport: TransportType,
+    /// The last ID of each node that has a volume under its plain name. Kubernetes publishes a volume again if a list
+    /// lacks its node's ID, which fills this after a restart.
+    ids: Mutex<BTreeMap<Nqn, Nqn>>,
 }
 
 impl ControllerService {
@@ -47,7 +52,16 @@ impl ControllerService {
             client,
             busy,
             transport,
+            ids: Mutex::default(),
         }
+    }
+
+    fn ids(&self) -> MutexGuard<'_, BTreeMap<Nqn, Nqn>> {
+        self.ids.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn entry(&self, details: &weft_client::VolumeDetails) -> VolumeEntry {
+        volumes::entry(details, &self.ids())
     }
 
     async fn volume(&self, id: &str) -> Result<weft_state::map::Volume> {
@@ -113,9 +127,18 @@ impl Controller for ControllerService {
         let _claim = self.busy.claim(id)?;
         let map = self.client.map().await.map_err(status)?;
         let volume = volumes::find(&map, id)?;
-        let host =
+        let node =
             names::host_of_id(node).ok_or_else(|| Status::not_found(format!("node {node:?} not found")))?;
-        self.store_secrets(&host, secrets).await.map_err(status)?;
+        let plain = node.plain();
+        // The node stays with a name that it is connected by, or for which an administrator keeps secrets.
+        let is_plain = !map.issues_proofs()
+            || node == plain
+            || volume.allowed_hosts.contains(&plain)
+            || !secrets.is_empty()
+            || map.has_secrets(&plain);
+        self.store_secrets(&plain, secrets).await.map_err(status)?;
+        let host = if is_plain { plain.clone() } else { node.clone() };
+        self.ids().insert(plain.clone(), node);
         self.client
             .check_transport(id, &host, self.transport)
             .await
@@ -126,7 +149,7 @@ impl Controller for ControllerService {
                 publish_context.insert(EXAMINED.to_owned(), "true".to_owned());
             }
             if usage.shares_recovered_filesystem() && inspection::needs_recovery(&self.client, id).await? {
-                if let Some(other) = volume.allowed_hosts.iter().find(|other| **other != host) {
+                if let Some(other) = volume.allowed_hosts.iter().find(|other| other.plain() != plain) {
                     return Err(Status::failed_precondition(format!(
                         "volume {id} has synced files in its journal; other nodes can read it when {other} \
                          has replayed that, or is detached"
@@ -135,12 +158,20 @@ impl Controller for ControllerService {
                 publish_context.insert(RECOVER.to_owned(), "true".to_owned());
             }
         }
-        let attached = if usage.is_multi_node && !publish_context.contains_key(RECOVER) {
-            self.client.attach_host(id, &host).await
-        } else {
-            self.client.attach_sole_host(id, &host).await
+        let spec = HostSpec {
+            authentication: if is_plain {
+                Authentication::Unchanged
+            } else {
+                proof::authentication(&host)
+            },
+            is_sole: !usage.is_multi_node || publish_context.contains_key(RECOVER),
+            host,
         };
+        let attached = self.client.attach_host(id, spec).await;
         let attached = attached.map_err(status)?.over(self.transport);
+        if !is_plain {
+            proof::add_to_context(&attached, &mut publish_context)?;
+        }
         // The same for each call, whichever node owns the volume.
         let mut addresses = attached.addresses;
         addresses.sort_by_cached_key(|address| names::base(&format!("{id} {address}")));
@@ -171,8 +202,9 @@ impl Controller for ControllerService {
             .into_iter()
             .flat_map(|volume| &volume.allowed_hosts);
         // Without a node it means all of them, but not the hosts that others have attached.
+        let node = names::host_of_id(node_id).map(|node| node.plain());
         let is_meant = |host: &&Nqn| {
-            names::host_of_id(host.as_str()).is_some() && (node_id.is_empty() || host.as_str() == node_id)
+            names::host_of_id(host.as_str()).is_some() && (node_id.is_empty() || Some(host.plain()) == node)
         };
         for host in hosts.filter(is_meant).collect::<Vec<_>>() {
             unless_gone(self.client.detach_host(volume_id, host).await)?;
@@ -220,7 +252,7 @@ impl Controller for ControllerService {
             &request.starting_token,
         )?;
         Ok(Response::new(ListVolumesResponse {
-            entries: found.iter().map(volumes::entry).collect(),
+            entries: found.iter().map(|details| self.entry(details)).collect(),
             next_token,
         }))
     }
@@ -229,9 +261,9 @@ impl Controller for ControllerService {
         let volume = self
             .volume(required("volume_id", &request.get_ref().volume_id)?)
             .await?;
-        Ok(Response::new(volumes::entry(
-            &self.client.volume(&volume.name).await.map_err(status)?,
-        )))
+        Ok(Response::new(
+            self.entry(&self.client.volume(&volume.name).await.map_err(status)?),
+        ))
     }
 
     async fn get_capacity(&self, request: Request<GetCapacityRequest>) -> Reply<GetCapacityResponse> {

@@ -13,6 +13,7 @@ mod inspection;
 mod names;
 mod node;
 mod parameters;
+mod proof;
 mod request;
 mod snapshots;
 mod staging;
@@ -33,6 +34,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio_stream::wrappers::UnixListenerStream;
 use weft_client::Client;
 use weft_host::Host;
+use weft_state::hosts::Network;
 
 pub use calls::METRICS;
 use calls::Observed;
@@ -55,7 +57,12 @@ pub struct Driver {
     pub transport: weft_proto::fabrics::TransportType,
     /// For the node service: the node's name, and the machine.
     pub node: Option<(String, Host)>,
+    /// For a node whose kernel cannot prove a secret: its addresses. Empty for all addresses of the machine.
+    pub node_addresses: Vec<Network>,
 }
+
+/// The file, beside the socket, with the node's private key. A kubelet keeps that directory over a reboot.
+const KEY_FILE: &str = "node-key";
 
 impl Driver {
     /// Serves at a Unix socket until `stop` completes and the calls in progress have ended.
@@ -66,7 +73,9 @@ impl Driver {
         let node = self.node.map(|(name, host)| (name, Arc::new(host)));
         let host = node.as_ref().map(|(_, host)| Arc::clone(host));
         let node = node
-            .map(|(name, host)| node::NodeService::new(&name, host))
+            .map(|(name, host)| {
+                node::NodeService::new(&name, host, &socket.with_file_name(KEY_FILE), self.node_addresses)
+            })
             .transpose()?;
         ensure!(
             UnixStream::connect(socket).await.is_err(),

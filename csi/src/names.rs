@@ -3,11 +3,10 @@
 use sha2::{Digest as _, Sha256};
 use weft_client::validate;
 use weft_proto::nqn::Nqn;
+use weft_state::hosts::CSI_PREFIX;
 
 /// An ID of the CSI has at most 128 bytes, and that of a snapshot is two names and `@`.
 const NAME_BYTES_MAX: usize = 63;
-
-const HOST_PREFIX: &str = "nqn.2026-11.io.weft:csi:";
 
 /// What the name of a volume ends with that is deleted, and kept for its snapshots.
 const KEPT_SUFFIX: &str = ".csi-deleted";
@@ -50,19 +49,24 @@ pub(crate) fn group(name: &str) -> String {
     format!("{GROUP_PREFIX}{}", hash(name))
 }
 
-/// Returns the host NQN of a node, which is also its ID.
+/// Returns the plain host NQN of a node. It is also the ID of a node service of release 0.3.
 pub(crate) fn host(node: &str) -> Nqn {
     let name = if validate::name("name", node).is_ok() {
         node.to_owned()
     } else {
         hash(node)
     };
-    format!("{HOST_PREFIX}{name}").parse().expect("a short name")
+    format!("{CSI_PREFIX}{name}").parse().expect("a short name")
 }
 
 /// Returns the host NQN that is the ID of a node.
 pub(crate) fn host_of_id(id: &str) -> Option<Nqn> {
-    Some(host(id.strip_prefix(HOST_PREFIX)?)).filter(|host| host.as_str() == id)
+    let id: Nqn = id
+        .parse()
+        .ok()
+        .filter(|id: &Nqn| id.public() == *id && id.to_string() == id.as_str())?;
+    let plain = id.plain();
+    (host(plain.as_str().strip_prefix(CSI_PREFIX)?) == plain).then_some(id)
 }
 
 #[cfg(test)]

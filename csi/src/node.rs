@@ -9,9 +9,10 @@ use std::time::Duration;
 use tonic::{Request, Response, Status};
 use weft_host::{Host, Repairer, Target, check, filesystem, loop_device, mounts};
 use weft_proto::fabrics::TransportType;
-use weft_proto::nqn::Nqn;
+use weft_state::hosts::Network;
 use weft_state::secrets::Kind;
 
+use crate::proof::{Access, NodeIdentity};
 use crate::proto::node_server::Node;
 use crate::proto::*;
 use crate::request::{
@@ -31,7 +32,7 @@ const CAPABILITIES: [i32; 5] = [
 const REPAIR_RETRY: Duration = Duration::from_secs(60);
 
 pub(crate) struct NodeService {
-    nqn: Nqn,
+    identity: NodeIdentity,
     host: Arc<Host>,
     busy: Busy,
 }
@@ -67,10 +68,23 @@ fn device_at(host: &Host, id: &str, path: &Path) -> Result<PathBuf> {
 }
 
 impl NodeService {
-    pub(crate) fn new(name: &str, host: Arc<Host>) -> anyhow::Result<Self> {
+    pub(crate) fn new(
+        name: &str,
+        host: Arc<Host>,
+        key_file: &Path,
+        mut addresses: Vec<Network>,
+    ) -> anyhow::Result<Self> {
         anyhow::ensure!(!name.is_empty(), "the node's name is empty");
+        let is_bound = !host.can_authenticate(TransportType::Tcp);
+        if is_bound && addresses.is_empty() {
+            addresses = weft_security::machine::addresses()?
+                .into_iter()
+                .map(Network::from)
+                .collect();
+            addresses.sort();
+        }
         Ok(Self {
-            nqn: names::host(name),
+            identity: NodeIdentity::load(names::host(name), key_file, is_bound.then_some(addresses))?,
             host,
             busy: Busy::default(),
         })
@@ -96,11 +110,20 @@ impl NodeService {
             Err(_) => (TransportType::Tcp, value(ADDRESSES)?),
         };
         let addresses: std::result::Result<_, _> = addresses.split(',').map(str::parse).collect();
-        let secrets = request::host_secrets(&request.secrets)?;
-        let secret = |kind| secrets.get(&kind).map(|secret| secret.expose().to_owned());
+        let given = request::host_secrets(&request.secrets)?;
+        let Access { host, mut secrets } = self.identity.access(&request.publish_context)?;
+        // The secrets of a StorageClass are those of the plain name.
+        if host == host.plain() {
+            secrets.extend(
+                given
+                    .iter()
+                    .map(|(kind, secret)| (*kind, secret.expose().to_owned())),
+            );
+        }
+        let secret = |kind| secrets.get(&kind).cloned();
         Ok(Target {
             subnqn: value(SUBNQN)?.parse().map_err(|_| malformed())?,
-            host: self.nqn.clone(),
+            host,
             addresses: addresses.map_err(|_| malformed())?,
             transport,
             dhchap_secret: secret(Kind::Host),
@@ -281,7 +304,7 @@ impl Node for NodeService {
 
     async fn node_get_info(&self, _: Request<Empty>) -> Reply<NodeInfo> {
         Ok(Response::new(NodeInfo {
-            node_id: self.nqn.as_str().to_owned(),
+            node_id: self.identity.id().as_str().to_owned(),
         }))
     }
 

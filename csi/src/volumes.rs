@@ -222,13 +222,18 @@ pub(crate) async fn change(client: &Client, id: &str, parameters: &Parameters) -
     client.change_volume(id, &change).await.map(drop).map_err(status)
 }
 
-pub(crate) fn entry(details: &VolumeDetails) -> VolumeEntry {
+/// `ids` has the IDs of nodes by their plain names.
+pub(crate) fn entry(
+    details: &VolumeDetails,
+    ids: &std::collections::BTreeMap<weft_proto::nqn::Nqn, weft_proto::nqn::Nqn>,
+) -> VolumeEntry {
     let info = &details.info;
     let health = info.health.unwrap_or(VolumeHealth::Unavailable);
     let hosts = info
         .allowed_hosts
         .iter()
-        .filter_map(|host| names::host_of_id(host.as_str()));
+        .filter_map(|host| names::host_of_id(host.as_str()))
+        .map(|host| ids.get(&host).cloned().unwrap_or(host));
     let protection = info.protection.as_ref();
     let is_damaged = protection.is_some_and(|protection| protection.damaged);
     let fault = match protection.and_then(ProtectionInfo::risk) {

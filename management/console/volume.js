@@ -67,10 +67,15 @@ function limitsCard(volume, mayChange) {
 
 /** @param {Volume} volume */
 function attach({ name }) {
-  ask(`Attach ${name} to a host`, [field("Host NQN", input("host"), "On Linux it is in /etc/nvme/hostnqn.")], "Attach", async (value) => {
-    /** @type {{connect: string[], prepare?: string[]}} */
-    const { connect, prepare = [] } = await call("POST", path`/volumes/${name}/hosts`, { host: value("host") });
-    tell(`Volume ${name} is attached`, paragraph("Run these commands on the host, as root:"), h("pre", {}, [...prepare, ...connect].join("\n")));
+  const fields = [
+    field("Host NQN", input("host"), "On Linux it is in /etc/nvme/hostnqn."),
+    field("Host addresses", input("from", { required: false }), "Only for a kernel without NVMe authentication, such as Debian 12's. Otherwise the host gets a secret."),
+  ];
+  ask(`Attach ${name} to a host`, fields, "Attach", async (value) => {
+    const from = value("from").split(/[\s,]+/).filter(Boolean);
+    /** @type {{commands: string[]}} */
+    const { commands } = await call("POST", path`/volumes/${name}/hosts`, { host: value("host"), from });
+    tell(`Volume ${name} is attached`, paragraph("Run these commands on the host, as root:"), h("pre", {}, commands.join("\n")));
   });
 }
 

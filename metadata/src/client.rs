@@ -36,7 +36,7 @@ use tonic::transport::{Channel, Endpoint};
 use weft_proto::band::{Band, EpochGrant, Replacement};
 use weft_proto::grpc::metadata as grpc;
 use weft_proto::grpc::metadata::metadata_client::MetadataClient as GrpcClient;
-use weft_proto::id::{ClusterId, IncarnationId, VolumeId};
+use weft_proto::id::{ClusterId, IncarnationId, MapVersion, VolumeId};
 use weft_security::{Denial, Identity};
 use weft_state::command::ReplacementRequest;
 use weft_state::events::Event;
@@ -420,17 +420,31 @@ impl MetadataClient {
         }
     }
 
-    /// Returns the secrets of the adapters that are attached to `volume`. An operator of the volume's pool may call this
-    /// too.
+    /// Returns the secrets that have changed in `version` of the map or later.
+    ///
+    /// # Errors
+    /// [`ClientError`]. The cluster has to be at level 9.
+    pub async fn secrets_since(
+        &self,
+        version: MapVersion,
+    ) -> Result<weft_state::secrets::Secrets, ClientError> {
+        match self.query(Query::SecretsSince(version)).await? {
+            Answer::HostSecrets(secrets) => Ok(secrets),
+            _ => Err(ClientError::Unexpected),
+        }
+    }
+
+    /// Returns the secrets of the hosts of `volume`. An operator of the volume's pool gets those of adapters, and of the
+    /// hosts that it has created.
     ///
     /// # Errors
     /// [`ClientError`]; a refusal below level 7.
-    pub async fn adapter_secrets(
+    pub async fn volume_secrets(
         &self,
         volume: VolumeId,
     ) -> Result<weft_state::secrets::Secrets, ClientError> {
         self.require_level(Feature::HostAccess.level()).await?;
-        match self.query(Query::AdapterSecrets(volume)).await? {
+        match self.query(Query::VolumeSecrets(volume)).await? {
             Answer::HostSecrets(secrets) => Ok(secrets),
             _ => Err(ClientError::Unexpected),
         }

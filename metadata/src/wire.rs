@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use weft_proto::band::{Band, EpochGrant};
-use weft_proto::id::{DriveId, IncarnationId, NodeId, PoolId, VolumeId};
+use weft_proto::id::{DriveId, IncarnationId, MapVersion, NodeId, PoolId, VolumeId};
 use weft_state::command::{NewNode, Refusal, ReplacementRequest};
 use weft_state::events::Event;
 use weft_state::healing::QuarantinedChunk;
@@ -85,8 +85,11 @@ pub(crate) enum Query {
     Health,
     /// The secrets of all hosts and external targets.
     HostSecrets,
-    /// The secrets of the adapters that are attached to a volume. Level 7.
-    AdapterSecrets(VolumeId),
+    /// The secrets of a volume's hosts that the caller may read. Below level 9 a leader may return only those of adapters.
+    #[serde(rename = "AdapterSecrets")]
+    VolumeSecrets(VolumeId),
+    /// The secrets that have changed in this version of the map or later. Level 9.
+    SecretsSince(MapVersion),
 }
 
 impl Query {
@@ -104,7 +107,15 @@ impl Query {
             Self::Quarantined(writer) => Answer::Quarantined(state.quarantined(writer)),
             Self::Events { after, limit } => Answer::Events(state.history.list(after, limit as usize)),
             Self::HostSecrets => Answer::HostSecrets(state.secrets.clone()),
-            Self::AdapterSecrets(volume) => Answer::HostSecrets(state.adapter_secrets(volume)),
+            Self::VolumeSecrets(volume) => Answer::HostSecrets(state.secrets_of_hosts(volume, None)),
+            Self::SecretsSince(version) => {
+                let changed = state.secrets.iter().filter(|(_, held)| held.version >= version);
+                Answer::HostSecrets(
+                    changed
+                        .map(|(holder, held)| (holder.clone(), held.clone()))
+                        .collect(),
+                )
+            }
             Self::Status => Answer::Status(Box::new(status())),
             Self::Health => Answer::Health(Box::new(health())),
         }
@@ -136,7 +147,7 @@ pub(crate) enum Answer {
     Events(Vec<Event>),
     /// To [`Query::Health`].
     Health(Box<ClusterHealth>),
-    /// To [`Query::HostSecrets`] and [`Query::AdapterSecrets`].
+    /// To the queries for secrets.
     HostSecrets(weft_state::secrets::Secrets),
 }
 

@@ -80,9 +80,9 @@ fn node() -> Node {
         pin: affinity::pin,
         new_agents,
         new_volume: |map, name, bytes, host| {
-            let mut spec = VolumeSpec::new(name, bytes);
-            spec.allowed_hosts.insert(host);
-            Ok(Command::CreateVolume(spec.resolve(map)?))
+            let mut new = VolumeSpec::new(name, bytes).resolve(map)?;
+            new.allowed_hosts.insert(host);
+            Ok(Command::CreateVolume(new))
         },
     }
 }

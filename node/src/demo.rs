@@ -167,7 +167,7 @@ async fn demo(args: &DemoArgs, report: &mut Report, json: bool) -> anyhow::Resul
         agents.form(VOTERS)?;
         let client = Client::new(agents.control_addresses())?.with_identity(agents.identity());
         let volume = create_volume(&client, input.bytes()).await?;
-        let host = Host::connect(&volume, &agents).await?;
+        let host = Host::connect(&client, &volume, &agents).await?;
         Ok((client, volume, host))
     };
     let (client, volume, host) = signals
@@ -482,7 +482,7 @@ impl Demo<'_> {
         let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
             // An agent accepts hosts only after it has fenced its previous incarnation.
-            match Host::connect(volume, &self.agents).await {
+            match Host::connect(&self.client, volume, &self.agents).await {
                 Err(_) if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(100)).await,
                 connected => return connected,
             }
@@ -518,8 +518,7 @@ fn explain(agents: &mut Agents, error: anyhow::Error) -> anyhow::Error {
 
 async fn create_volume(client: &Client, input_bytes: u64) -> anyhow::Result<Volume> {
     let size = (load::span_bytes(input_bytes) + PROBE_BLOCKS * 4096).next_multiple_of(1 << 30);
-    let mut spec = VolumeSpec::new(VOLUME, size);
-    spec.allowed_hosts.insert(host::host_nqn());
+    let spec = VolumeSpec::new(VOLUME, size);
     client.create_volume(&spec).await.context("create the volume")?;
     wait_for(client, "the volume is served", |map| serving(map).is_some()).await?;
     let map = client.map().await.context("read the cluster map")?;

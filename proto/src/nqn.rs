@@ -1,5 +1,7 @@
 //! NVMe Qualified Names (NVM Express Base, "NVMe Qualified Names").
 
+mod private;
+
 use std::fmt;
 use std::sync::Arc;
 

@@ -84,8 +84,10 @@ pub type Redirect = Box<dyn FnOnce(MovedConnection)>;
 pub struct ConnectNames {
     /// The subsystem, which may not exist.
     pub subnqn: Nqn,
-    /// The host's NQN.
+    /// The host's [public](Nqn::public) NQN.
     pub hostnqn: Nqn,
+    /// Whether the host has sent the public name of a host with a key, and so has not shown that key.
+    pub lacks_key: bool,
     /// The Host Identifier.
     pub hostid: HostId,
 }
@@ -94,9 +96,11 @@ impl ConnectNames {
     /// `None` if the data is malformed, in which case the Connect fails anyway.
     pub(crate) fn of(request: &IoRequest) -> Option<Self> {
         let data = ConnectData::read_from_bytes(&gather(&request.data)).ok()?;
+        let sent = Nqn::from_field(&data.hostnqn).ok()?;
         Some(Self {
             subnqn: Nqn::from_field(&data.subnqn).ok()?,
-            hostnqn: Nqn::from_field(&data.hostnqn).ok()?,
+            hostnqn: sent.public(),
+            lacks_key: sent.keyed_suffix().is_some(),
             hostid: HostId(data.hostid),
         })
     }

@@ -106,6 +106,8 @@ struct Mailbox {
     is_closed: Cell<bool>,
     /// The secret of the last exchange that has succeeded.
     proved: Rc<RefCell<Option<ChapSecret>>>,
+    /// The host NQN as the Connect has it. The exchange covers that name, and not the public one.
+    sent_name: RefCell<Option<Nqn>>,
     changed: Notify,
 }
 
@@ -140,6 +142,7 @@ impl Authentication {
             outputs: RefCell::default(),
             is_closed: Cell::new(false),
             proved: Rc::default(),
+            sent_name: RefCell::default(),
             changed: Notify::new(),
         });
         let repeating = None;
@@ -254,6 +257,10 @@ pub(crate) struct Exchange {
 }
 
 impl Exchange {
+    pub(crate) fn set_sent_name(&self, hostnqn: Nqn) {
+        self.mailbox.sent_name.replace(Some(hostnqn));
+    }
+
     /// Returns whether a host has to authenticate.
     ///
     /// # Errors
@@ -381,7 +388,13 @@ impl Exchange {
         let choice = Choice::new(&offer, &keys[0].host, group_min).map_err(Denied::Failed)?;
         let transaction = Transaction {
             t_id: self.t_id,
-            hostnqn: hostnqn.clone(),
+            hostnqn: self
+                .mailbox
+                .sent_name
+                .borrow()
+                .as_ref()
+                .unwrap_or(hostnqn)
+                .clone(),
             subnqn: subnqn.clone(),
         };
         let (challenger, challenge) =

@@ -132,7 +132,7 @@ fn log_refusal(registry: &Registry, request: &IoRequest, status: Status, reason:
         .ok()
         .and_then(|data| {
             Some((
-                Nqn::from_field(&data.hostnqn).ok()?,
+                Nqn::from_field(&data.hostnqn).ok()?.public(),
                 Nqn::from_field(&data.subnqn).ok()?,
             ))
         });
@@ -170,7 +170,9 @@ async fn try_connect(
         return Err(InvalidConnectParameter::SQSIZE.into());
     }
     let subnqn = Nqn::from_field(&data.subnqn).map_err(|_| InvalidConnectParameter::SUBNQN)?;
-    let hostnqn = Nqn::from_field(&data.hostnqn).map_err(|_| InvalidConnectParameter::HOSTNQN)?;
+    let sent = Nqn::from_field(&data.hostnqn).map_err(|_| InvalidConnectParameter::HOSTNQN)?;
+    let hostnqn = sent.public();
+    exchange.set_sent_name(sent);
     let hostid = HostId(data.hostid);
     let subsystem = if subnqn == Nqn::discovery() {
         None

@@ -22,6 +22,7 @@ impl Proof {
         let names = ConnectNames {
             subnqn: association.subsystem.clone(),
             hostnqn: association.hostnqn.clone(),
+            lacks_key: false,
             hostid: association.hostid,
         };
         let has_secret = match registry.requirement(&names.subnqn, &names.hostnqn) {

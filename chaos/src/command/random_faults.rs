@@ -252,9 +252,16 @@ fn create_volumes(agents: &Agents, may_compress: bool) -> anyhow::Result<Vec<Vol
             agents.weft_ok(&["volume", "set", &name, "--compression", "lz4"])?;
         }
         let mut subnqn = None;
-        for host in clients::hosts(index) {
-            let host = clients::host_nqn(host).to_string();
+        for number in clients::hosts(index) {
+            let host = clients::host_nqn(number).to_string();
             let attached = agents.weft_json(&["volume", "attach", &name, "--host", &host])?;
+            if attached["proof"] == "secret" {
+                let shown = agents.weft_json(&["host", "secret", "show", &host])?;
+                clients::set_secret(
+                    number,
+                    shown["secrets"]["host"].as_str().context("no host secret")?,
+                )?;
+            }
             subnqn = attached["subnqn"].as_str().map(str::to_owned);
         }
         agents.wait_until_served(&name)?;

@@ -138,8 +138,9 @@ impl Cluster {
             load.data_bytes = load.data_bytes.min(observer.capacity()?.total_bytes / 6);
         }
         let specs = load.volume_specs("v")?;
-        for spec in &specs {
+        for (index, spec) in (0..).zip(&specs) {
             observer.block_on(observer.client.create_volume(spec))?;
+            super::load::attach_hosts(&observer, &spec.name, index)?;
             agents.wait_until_served(&spec.name)?;
         }
         Ok(Self {

@@ -122,7 +122,7 @@ fn check_room(observer: &Observer, settings: &Settings, specs: &[VolumeSpec]) ->
 
 /// Creates the volumes, and adds each name to `created` unless the cluster is known to have refused it.
 fn create(observer: &Observer, specs: &[VolumeSpec], created: &mut Vec<String>) -> anyhow::Result<()> {
-    for spec in specs {
+    for (index, spec) in (0..).zip(specs) {
         let outcome = observer.block_on(observer.client.create_volume(spec));
         if outcome
             .as_ref()
@@ -132,6 +132,7 @@ fn create(observer: &Observer, specs: &[VolumeSpec], created: &mut Vec<String>) 
             created.push(spec.name.clone());
         }
         outcome.with_context(|| format!("create volume {}", spec.name))?;
+        super::load::attach_hosts(observer, &spec.name, index)?;
     }
     Ok(())
 }

@@ -7,10 +7,11 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, ensure};
-use weft_client::VolumeSpec;
+use weft_client::{Authentication, HostSpec, VolumeSpec};
 use weft_proto::units::MIB;
 use weft_state::ClusterMap;
 
+use super::observer::Observer;
 use super::report::Report;
 use super::{DATA_BYTES_MAX, LoadSettings, say};
 use crate::checker;
@@ -32,16 +33,24 @@ pub(super) struct Load {
     threads: Vec<JoinHandle<anyhow::Result<Harvest>>>,
 }
 
+/// Attaches the hosts of the volume with the number `index`. They prove nothing, since they also serve for two clusters and
+/// for a recovered one, and their volumes hold only test data.
+pub(super) fn attach_hosts(observer: &Observer, name: &str, index: u16) -> anyhow::Result<()> {
+    for host in clients::hosts(index) {
+        let spec = HostSpec {
+            authentication: Authentication::Declined,
+            ..HostSpec::from(&clients::host_nqn(host))
+        };
+        observer.block_on(observer.client.attach_host(name, spec))?;
+    }
+    Ok(())
+}
+
 impl LoadSettings {
-    /// Returns the volumes to create, named `prefix` and a number, with the run's hosts attached.
+    /// Returns the volumes to create, named `prefix` and a number.
     pub(super) fn volume_specs(&self, prefix: &str) -> anyhow::Result<Vec<VolumeSpec>> {
         let size = VOLUME_BYTES + u64::from(self.volume_mib()?) * MIB;
-        let spec = |index| {
-            let mut spec = VolumeSpec::new(format!("{prefix}{index}"), size);
-            spec.allowed_hosts
-                .extend(clients::hosts(index).map(clients::host_nqn));
-            spec
-        };
+        let spec = |index| VolumeSpec::new(format!("{prefix}{index}"), size);
         Ok((0..VOLUMES).map(spec).collect())
     }
 

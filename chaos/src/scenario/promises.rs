@@ -12,7 +12,7 @@ use weft_state::redundancy::Failures;
 use super::cluster::Cluster;
 use super::shape::Shape;
 use crate::clients::bulk::Bulk;
-use crate::clients::{self, VOLUME_BYTES, Volume};
+use crate::clients::{VOLUME_BYTES, Volume};
 
 /// Runs the rounds, and then destroys as much as health says may fail.
 pub(super) fn run(cluster: &mut Cluster, shape: &Shape, rounds: usize) -> anyhow::Result<()> {
@@ -47,12 +47,11 @@ fn fill(cluster: &mut Cluster, shape: &Shape) -> anyhow::Result<()> {
 
 /// Fills a new volume until status should show `percent` as used.
 fn write_ballast(cluster: &mut Cluster, name: &str, percent: u64) -> anyhow::Result<()> {
-    let mut spec = VolumeSpec::new(name.to_owned(), 8 << 30);
-    spec.allowed_hosts
-        .extend(clients::hosts(0).map(clients::host_nqn));
+    let spec = VolumeSpec::new(name.to_owned(), 8 << 30);
     cluster
         .observer
         .block_on(cluster.observer.client.create_volume(&spec))?;
+    super::load::attach_hosts(&cluster.observer, name, 0)?;
     cluster.agents.wait_until_served(name)?;
     cluster.wait_until_quiet()?;
     let capacity = cluster.observer.capacity()?;

@@ -377,13 +377,14 @@ fn examine(
                 pool: topology.catalog.pools[0].id,
                 allowed_hosts: BTreeSet::new(),
                 authentication: BTreeMap::new(),
+                hosts: BTreeMap::new(),
                 services: Default::default(),
                 was_moved: false,
             }
         }
     };
     record.services.last_snapshot = record.services.last_snapshot.max(newest.abandoned_snapshot);
-    if topology.has_labelled_catalog {
+    if topology.has_labelled_catalog && !topology.catalog.omits_hosts {
         // The root of a volume without an owner may still name a secret that was removed long ago.
         record.authentication.clear();
     }

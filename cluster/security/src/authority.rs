@@ -113,13 +113,19 @@ pub fn sign(
     parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     let uri = format!("weft://{cluster}/{role}/{name}/{}/{issued_at}", trust.version);
     parameters.subject_alt_names = vec![SanType::URI(uri.try_into()?)];
-    if let Subject::Node(_) = subject {
+    if let Subject::Node(node) = subject {
         parameters
             .extended_key_usages
             .push(ExtendedKeyUsagePurpose::ServerAuth);
         parameters
             .subject_alt_names
             .push(SanType::DnsName(SERVER_NAME.try_into()?));
+        for address in trust.addresses.get(node).into_iter().flatten() {
+            parameters.subject_alt_names.push(match address.parse() {
+                Ok(ip) => SanType::IpAddress(ip),
+                Err(_) => SanType::DnsName(address.as_str().try_into()?),
+            });
+        }
     }
     let key = Key::from_der(&key.0)?;
     let issuer = Issuer::new(authority_parameters(cluster, &key), &*key.0);

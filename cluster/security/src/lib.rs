@@ -17,6 +17,7 @@ mod identity;
 mod key;
 pub mod machine;
 mod peer;
+pub mod sealing;
 mod secrets;
 pub mod testing;
 #[cfg(test)]
@@ -31,7 +32,7 @@ pub use identity::{Bootstrap, Identity};
 pub use key::Key;
 pub use peer::{Access, Peer};
 pub use secrets::{BootstrapSecret, JoinToken};
-pub use tls::server_name;
+pub use tls::{SERVER_NAME, server_name};
 
 /// Why a key, certificate, token or file cannot be used. The message never has a secret.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -19,7 +19,7 @@ use weft_state::security::PublicKey;
 use crate::{Denial, Identity, certificate};
 
 /// The DNS name in every node's certificate, for clients that have to check one.
-pub(crate) const SERVER_NAME: &str = "weft";
+pub const SERVER_NAME: &str = "weft";
 
 pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
     LazyLock::new(|| Arc::new(rustls::crypto::aws_lc_rs::default_provider()));

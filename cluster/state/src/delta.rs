@@ -89,7 +89,7 @@ fn patched<K: Ord + Clone, V: Clone>(mut table: BTreeMap<K, V>, entries: &Entrie
 }
 
 impl ClusterMap {
-    /// Copies the map without its large tables: nodes, incarnations, drives, volumes, secrets and adapters.
+    /// Copies the map without its large tables: nodes, incarnations, drives, volumes, secrets, hosts and adapters.
     #[must_use]
     pub fn head(&self) -> Self {
         Self {
@@ -106,6 +106,8 @@ impl ClusterMap {
             outdated: self.outdated.clone(),
             security: self.security,
             secrets: BTreeMap::new(),
+            hosts: BTreeMap::new(),
+            exposed_cluster_key: self.exposed_cluster_key.clone(),
             adapters: BTreeMap::new(),
             cluster_key: self.cluster_key.clone(),
             former_cluster_key: self.former_cluster_key.clone(),
@@ -130,6 +132,7 @@ impl ClusterMap {
             incarnations: self.incarnations.clone(),
             drives: self.drives.clone(),
             secrets: self.secrets.clone(),
+            hosts: self.hosts.clone(),
             adapters: self.adapters.clone(),
             ..self.head()
         }
@@ -147,7 +150,8 @@ impl ClusterMap {
         };
         let is_rest_equal = head == self.head()
             && (&self.nodes, &self.incarnations, &self.drives, &self.secrets)
-                == (&newer.nodes, &newer.incarnations, &newer.drives, &newer.secrets);
+                == (&newer.nodes, &newer.incarnations, &newer.drives, &newer.secrets)
+            && self.hosts == newer.hosts;
         is_rest_equal.then(|| {
             differing(&self.volumes, &newer.volumes)
                 .into_iter()
@@ -168,6 +172,8 @@ pub struct MapDelta {
     volumes: Entries<VolumeId, Volume>,
     secrets: Entries<Holder, SecretStatus>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    hosts: Entries<weft_proto::nqn::Nqn, crate::hosts::HostRecord>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     adapters: Entries<String, crate::adapters::ManagedAdapter>,
 }
 
@@ -183,6 +189,7 @@ impl MapDelta {
             drives: entries(&changed.drives, &new.drives),
             volumes: entries(&changed.volumes, &new.volumes),
             secrets: entries(differing(&old.secrets, &new.secrets), &new.secrets),
+            hosts: entries(differing(&old.hosts, &new.hosts), &new.hosts),
             adapters: entries(differing(&old.adapters, &new.adapters), &new.adapters),
         }
     }
@@ -214,6 +221,7 @@ impl MapDelta {
             drives: patched(old.drives, &self.drives),
             volumes: patched(old.volumes, &self.volumes),
             secrets: patched(old.secrets, &self.secrets),
+            hosts: patched(old.hosts, &self.hosts),
             adapters: patched(old.adapters, &self.adapters),
             ..self.head.head()
         };

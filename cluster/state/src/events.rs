@@ -356,6 +356,7 @@ impl ClusterState {
         let before = ClusterMap {
             nodes: self.map.nodes.clone(),
             secrets: self.map.secrets.clone(),
+            hosts: self.map.hosts.clone(),
             adapters: self.map.adapters.clone(),
             ..self.map.head()
         };

@@ -1,12 +1,14 @@
 //! Which hosts may use a volume, and which of them must have a secret (`docs/design/security.md`, "Hosts").
 
+pub mod network;
+mod proof;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use weft_proto::id::VolumeId;
+use weft_proto::id::{PoolId, VolumeId};
 use weft_proto::nqn::Nqn;
 
 use crate::invariants::Violation;
@@ -14,6 +16,14 @@ use crate::map::Volume;
 use crate::names::shell_word;
 use crate::secrets::{Holder, Kind, SecretChange, SecretCommand, SecretSet, Secrets};
 use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply, invalid};
+pub use network::Network;
+pub use proof::{HostRecord, NETWORKS_MAX, Proof, ProofCommand};
+
+/// How the plain host NQN of a Kubernetes node begins.
+pub const CSI_PREFIX: &str = "nqn.2026-11.io.weft:csi:";
+
+/// How the plain host NQN of `weft volume mount` and `weft volume map` begins.
+pub const MOUNT_PREFIX: &str = "nqn.2026-11.io.weft:host:";
 
 /// What a host NQN stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +54,8 @@ pub enum HostCommand {
     },
     /// Sets whether every host on the network must have a secret.
     RequireSecrets(bool),
+    /// Level 9.
+    Proof(ProofCommand),
 }
 
 impl From<HostCommand> for Command {
@@ -118,6 +130,30 @@ impl ClusterMap {
         }
     }
 
+    /// Returns how an attached host gets a proof, or a new secret, without an interruption, as advice.
+    #[must_use]
+    pub fn how_to_secure(&self, host: &Nqn) -> String {
+        let plain = host.plain().to_string();
+        if let Some(node) = plain.strip_prefix(CSI_PREFIX) {
+            return format!(
+                "drain the Kubernetes node {node}, whose volumes get a new proof when they are attached again"
+            );
+        }
+        match plain
+            .strip_prefix(MOUNT_PREFIX)
+            .and_then(|rest| rest.rsplit_once(':'))
+        {
+            Some((machine, _)) => format!("run `weft host secure` on the machine {machine}, as root"),
+            None if self.host_kind(host) == HostKind::Network => {
+                format!(
+                    "run `weft host secure {}`, and on the host what that prints",
+                    shell_word(&plain)
+                )
+            }
+            None => self.how_to_add_secret(host),
+        }
+    }
+
     /// Whether the secrets of `holder` come and go with an adapter's attachment. The limit on holders does not count them.
     pub(crate) fn is_managed(&self, holder: &Holder) -> bool {
         self.supports(Feature::HostAccess)
@@ -129,8 +165,9 @@ impl ClusterMap {
         !self.security.is_open() && self.is_managed(&Holder::Host(host.clone()))
     }
 
-    /// Checks a host that is added to a snapshot or a new volume.
-    pub(crate) fn check_new_host(&self, host: &Nqn) -> Result<(), Refusal> {
+    /// Checks a host that is added to a snapshot or a new volume of `pool`.
+    pub(crate) fn check_new_host(&self, host: &Nqn, pool: PoolId) -> Result<(), Refusal> {
+        self.check_creator(host, pool)?;
         if self.is_confined_adapter(host) {
             return Err(invalid(
                 "host NQN",
@@ -141,7 +178,15 @@ impl ClusterMap {
     }
 
     fn check_required_secret(&self, host: &Nqn) -> Result<(), Refusal> {
-        if self.requires_host_secrets && !self.has_secrets(host) && self.host_kind(host) != HostKind::Guest {
+        if self.has_secrets(host) || self.host_kind(host) == HostKind::Guest {
+            return Ok(());
+        }
+        self.check_secret_is_optional(host)
+    }
+
+    /// Checks that `host` may be attached without a secret.
+    fn check_secret_is_optional(&self, host: &Nqn) -> Result<(), Refusal> {
+        if self.requires_host_secrets {
             return Err(Refusal::Conflict(format!(
                 "host {host} has no secret, which this cluster requires; as an administrator, {}",
                 self.how_to_add_secret(host)
@@ -176,6 +221,7 @@ impl ClusterState {
                 secrets,
             } => self.secure_adapter(volume, host, secrets),
             HostCommand::RequireSecrets(is_required) => self.require_secrets(is_required),
+            HostCommand::Proof(command) => self.change_proofs(command),
         }
     }
 
@@ -203,6 +249,7 @@ impl ClusterState {
             }
         }
         self.map.check_required_secret(&host)?;
+        self.map.check_creator(&host, self.volume(id)?.pool)?;
         self.volume_mut(id)?.allowed_hosts.insert(host);
         Ok(self.reply_to_change(true))
     }
@@ -212,7 +259,7 @@ impl ClusterState {
             return Ok(Reply::Unchanged);
         }
         self.begin_withdrawal(id);
-        self.forget_adapters([host]);
+        self.forget_hosts([host]);
         self.drop_unused_paths(id);
         Ok(self.reply_to_change(true))
     }
@@ -257,26 +304,39 @@ impl ClusterState {
         })
     }
 
-    /// Drops the secrets of the adapters among `hosts` that have no volume left. The caller says that the map changed.
-    pub(crate) fn forget_adapters<'a>(&mut self, hosts: impl IntoIterator<Item = &'a Nqn>) {
+    /// Drops what came with the attachments of those of `hosts` that have no volume left. The caller says that the map
+    /// changed.
+    pub(crate) fn forget_hosts<'a>(&mut self, hosts: impl IntoIterator<Item = &'a Nqn>) {
         for host in hosts {
             let holder = Holder::Host(host.clone());
-            if self.map.is_managed(&holder) && self.map.volumes_of(host).next().is_none() {
-                self.map.secrets.remove(&holder);
-                self.secrets.remove(&holder);
+            let is_managed = self.map.is_managed(&holder);
+            if (is_managed || self.map.hosts.contains_key(host)) && self.map.volumes_of(host).next().is_none()
+            {
+                if is_managed {
+                    self.drop_secrets(&holder);
+                }
+                self.forget_proof(host);
             }
         }
     }
 
-    /// Returns the secrets of the adapters that have this volume and no other.
+    /// Returns the secrets of a volume's hosts. The volume operator with the credential `operator` gets those of the hosts
+    /// that it has created, and those of the adapters that have no other volume.
     #[must_use]
-    pub fn adapter_secrets(&self, id: VolumeId) -> Secrets {
-        let hosts = self
-            .volume(id)
-            .into_iter()
-            .flat_map(|volume| &volume.allowed_hosts);
+    pub fn secrets_of_hosts(&self, id: VolumeId, operator: Option<&str>) -> Secrets {
+        let may_read = |host: &&Nqn| {
+            let creator = self
+                .map
+                .hosts
+                .get(*host)
+                .and_then(|record| record.creator.as_deref());
+            operator.is_none()
+                || creator == operator
+                || self.map.is_confined_adapter(host) && self.map.check_sole_volume(id, host).is_ok()
+        };
+        let hosts = self.volume(id).into_iter().flat_map(Volume::all_hosts);
         hosts
-            .filter(|host| self.map.is_confined_adapter(host) && self.map.check_sole_volume(id, host).is_ok())
+            .filter(may_read)
             .filter_map(|host| self.secrets.get_key_value(&Holder::Host(host.clone())))
             .map(|(holder, held)| (holder.clone(), held.clone()))
             .collect()
@@ -319,5 +379,23 @@ pub(crate) fn required_secrets_stay(before: &ClusterState, after: &ClusterState)
             !(is_recovery(volume) || before.map.requires_host_secrets && known.contains(host))
         })
         .map(|(host, volume)| format!("{host} of {} lacks the required secret", volume.id))
+        .collect()
+}
+
+/// A volume operator's proof does not outlive its host's last volume. Otherwise it could wait for a volume of another pool.
+pub(crate) fn created_hosts_have_volumes(state: &ClusterState) -> Vec<Violation> {
+    let created = state
+        .map
+        .hosts
+        .iter()
+        .filter(|(_, record)| record.creator.is_some());
+    let mut idle = BTreeSet::from_iter(created.map(|(host, _)| host));
+    if !idle.is_empty() {
+        for host in state.map.volumes.values().flat_map(Volume::all_hosts) {
+            idle.remove(host);
+        }
+    }
+    idle.into_iter()
+        .map(|host| format!("{host} has a creator and no volume"))
         .collect()
 }

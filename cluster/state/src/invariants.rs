@@ -40,6 +40,7 @@ pub fn violations(state: &ClusterState) -> Vec<Violation> {
         drives_know_their_grants,
         the_trust_list_is_usable,
         crate::secrets::the_map_describes_the_secrets,
+        crate::hosts::created_hosts_have_volumes,
         crate::services::services_are_consistent,
         crate::services::stores_are_private,
         crate::services::replication::replicas_are_consistent,

@@ -16,6 +16,7 @@ use weft_proto::id::{IncarnationId, NodeId};
 
 use crate::command::DriveCommand;
 use crate::healing::{HealCommand, PolicySetting};
+use crate::hosts::HostCommand;
 use crate::security::SecurityCommand;
 use crate::services::{FillCommand, ServiceCommand};
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid};
@@ -50,8 +51,10 @@ impl Level {
     /// The cluster closes the gaps between the promised and the achieved protection of volumes, and lowers protection only
     /// with an operator's consent.
     pub const PROTECTION: Self = Self(8);
+    /// The safe way is the default: every host of a secure cluster proves who it is.
+    pub const SAFE_DEFAULTS: Self = Self(9);
     /// The highest level that this release supports.
-    pub const MAX: Self = Self::PROTECTION;
+    pub const MAX: Self = Self::SAFE_DEFAULTS;
 
     /// Whether a cluster at this level may use `feature`.
     #[must_use]
@@ -275,6 +278,17 @@ features! {
         /// A full history drops the oldest event of the actor with the most events.
         FairHistory,
     }
+    SAFE_DEFAULTS {
+        /// A host gets its secret, or is bound to its addresses, when it is attached. Only roots record what hosts have to
+        /// prove, so their number has no limit.
+        HostProofs,
+        /// The map records the secrets that a removed node has known.
+        ExposedSecrets,
+        /// A cluster can require a credential for its metrics.
+        PrivateMetrics,
+        /// A node's certificate names the node's addresses.
+        CertifiedAddresses,
+    }
 }
 
 impl fmt::Display for Level {
@@ -307,6 +321,9 @@ impl Command {
     fn own_level(&self) -> Level {
         // No `_` arm: each new command has to state its level.
         match self {
+            Self::Host(HostCommand::Proof(_)) => Feature::HostProofs.level(),
+            Self::Security(SecurityCommand::SetPrivateMetrics(_)) => Feature::PrivateMetrics.level(),
+            Self::Security(SecurityCommand::SetAddresses { .. }) => Feature::CertifiedAddresses.level(),
             Self::Consented(_) | Self::Service(ServiceCommand::Gap(_)) => Feature::Protection.level(),
             Self::Service(ServiceCommand::Replication(_)) | Self::Security(SecurityCommand::SetReplicated { .. }) => {
                 Feature::Replication.level()

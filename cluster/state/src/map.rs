@@ -71,6 +71,12 @@ pub struct ClusterMap {
     /// The hosts and external targets that have secrets. The secrets are not in the map.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<crate::secrets::Holder, crate::secrets::SecretStatus>,
+    /// The hosts that are bound to addresses, or of which more is known than their secrets. Level 9.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub hosts: BTreeMap<Nqn, crate::hosts::HostRecord>,
+    /// The ID of the cluster key that the last removed node has known. Level 9.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exposed_cluster_key: Option<String>,
     /// The ID of the key that is to wrap the keys of all encrypted volumes. Level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_key: Option<String>,
@@ -134,6 +140,8 @@ impl Default for ClusterMap {
             outdated: None,
             security: Summary::default(),
             secrets: BTreeMap::new(),
+            hosts: BTreeMap::new(),
+            exposed_cluster_key: None,
             adapters: BTreeMap::new(),
             cluster_key: None,
             is_partial: false,
@@ -224,6 +232,15 @@ pub const NODES_MAX: u16 = 127;
 
 /// Most nodes of a cluster, from level 6 on.
 pub const CLUSTER_NODES_MAX: usize = 1024;
+
+/// Returns the host of `HOST:PORT`, without the brackets of an IPv6 address.
+#[must_use]
+pub fn host_part(address: &str) -> &str {
+    address
+        .rsplit_once(':')
+        .map_or(address, |(host, _)| host)
+        .trim_matches(['[', ']'])
+}
 
 /// A server that runs an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

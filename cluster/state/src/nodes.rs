@@ -196,6 +196,7 @@ impl ClusterState {
             self.take_out(drive);
         }
         self.map.nodes.remove(&id);
+        self.expose_secrets();
         let names_it = |volume: &&Volume| {
             [volume.preferred, volume.move_to, volume.pinned].contains(&Some(id))
                 || matches!(&volume.presentation, Presentation::Nodes(nodes) if nodes.contains(&id))

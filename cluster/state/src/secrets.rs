@@ -20,8 +20,8 @@ use weft_proto::nqn::{Nqn, escape};
 use crate::map::DriveHome;
 use crate::{ClusterState, Feature};
 
-/// Most hosts and targets with secrets, from level 7 on without adapters. Derived: the catalog lists them in up to 350
-/// bytes each, and a label has 508 KiB.
+/// Most holders of secrets that the catalog lists: external targets, and below level 9 also hosts other than adapters.
+/// Derived: each takes up to 350 bytes, and a label has 508 KiB.
 pub const HOLDERS_MAX: usize = 1000;
 
 /// The DHgID of ffdhe2048, the group of a host for which none was set.
@@ -192,6 +192,9 @@ pub struct SecretStatus {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub withdrawn_at: Option<MapVersion>,
+    /// The version of the map in which a node was removed that has known a secret which is still valid. Level 9.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exposed_at: Option<MapVersion>,
 }
 
 /// The secrets of one holder.
@@ -255,6 +258,14 @@ pub enum SecretChange {
     CancelRotation,
     /// Removes secrets, and the requirement to use them.
     Remove(Kinds),
+}
+
+impl crate::ClusterMap {
+    /// Whether the catalog says what `holder` has to prove. Otherwise only the roots of the holder's volumes do.
+    pub(crate) fn is_in_catalog(&self, holder: &Holder) -> bool {
+        matches!(holder, Holder::Target { .. })
+            || !self.supports(Feature::HostProofs) && !self.is_managed(holder)
+    }
 }
 
 /// The map describes exactly the secrets that are stored, and there are none below level 4.

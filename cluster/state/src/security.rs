@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use weft_proto::id::{ClusterId, NodeId, PoolId, VolumeId};
 
 pub use admission::{ATTACHMENTS_PER_NODE_MAX, HOSTS_PER_VOLUME_MAX, VOLUMES_PER_NODE_MAX};
-pub use commands::{SecurityCommand, check_lifetime};
+pub use commands::{SecurityCommand, certified_addresses, check_lifetime};
 
 /// Most authorities that are trusted at a time.
 pub const AUTHORITIES_MAX: usize = 8;
@@ -31,6 +31,8 @@ pub const AUTHORITIES_MAX: usize = 8;
 pub const CREDENTIALS_MAX: usize = 256;
 /// Most join tokens that have not expired.
 pub const TOKENS_MAX: usize = 256;
+/// Most addresses in a node's certificate.
+pub const ADDRESSES_MAX: usize = 32;
 /// The shortest and the longest lifetime of a certificate or token, in seconds.
 pub const LIFETIME_SECONDS: std::ops::RangeInclusive<u64> = 3..=3650 * DAY;
 /// The default lifetime of a node's certificate, in seconds.
@@ -270,6 +272,16 @@ pub struct TrustList {
     /// An administrator has confirmed that no program holds the certificate of an authority with a lower number. Level 7.
     #[serde(skip_serializing_if = "crate::map::is_default")]
     pub programs_authority: u32,
+    /// Whether agents serve their metrics to other machines only with a credential, unless they are configured otherwise.
+    /// Level 9.
+    #[serde(skip_serializing_if = "crate::map::is_default")]
+    pub has_private_metrics: bool,
+    /// The IP addresses and host names that each node's certificate has to name. Level 9.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub addresses: BTreeMap<NodeId, BTreeSet<String>>,
+    /// The nodes whose addresses have changed since their certificates were signed. Level 9.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub readdressed: BTreeSet<NodeId>,
 }
 
 impl TrustList {
@@ -297,7 +309,7 @@ impl TrustList {
     }
 
     /// Returns the nodes that need a new certificate: theirs is missing, is signed by a former authority, is past a third of
-    /// its lifetime, is dated in the future, or has another lifetime than `node_lifetime_seconds`.
+    /// its lifetime, is dated in the future, has another lifetime than `node_lifetime_seconds`, or names other addresses.
     pub fn nodes_due(&self, unix_now: u64) -> impl Iterator<Item = NodeId> {
         let current = self.authority().map(|authority| authority.number);
         let is_due = move |certificate: &Certificate| {
@@ -308,7 +320,9 @@ impl TrustList {
         };
         let nodes = self.nodes.iter();
         nodes
-            .filter(move |(_, holder)| holder.certificate.as_ref().is_none_or(is_due))
+            .filter(move |(node, holder)| {
+                self.readdressed.contains(node) || holder.certificate.as_ref().is_none_or(is_due)
+            })
             .map(|(node, _)| *node)
     }
 }

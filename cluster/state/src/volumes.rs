@@ -107,7 +107,7 @@ impl ClusterState {
         }
         self.check_presentation(&new.presentation)?;
         for host in &new.allowed_hosts {
-            self.map.check_new_host(host)?;
+            self.map.check_new_host(host, new.pool)?;
         }
         let widest = self.map.widest_new_volume(pool, geometry);
         if widest < usize::from(geometry.n()) {
@@ -367,7 +367,7 @@ impl ClusterState {
         let Some(volume) = self.map.volumes.remove(&id) else {
             return;
         };
-        self.forget_adapters(&volume.allowed_hosts);
+        self.forget_hosts(volume.all_hosts());
         // No host has seen an unfinished volume.
         if self.map.supports(Feature::UniqueNqns) && volume.services.kind() != Kind::Unfinished {
             self.retired_nqns.insert(&volume.subnqn);

@@ -66,6 +66,17 @@ tests:
 
   - interval: 1h
     input_series:
+      - { series: 'weft_health_check{instance="a", code="secret_exposed", severity="warning", subject="nqn.h"}', values: '_ 1x25' }
+    alert_rule_test:
+      - { alertname: WeftSecretExposed, eval_time: 24h, exp_alerts: [] }
+      - alertname: WeftSecretExposed
+        eval_time: 25h
+        exp_alerts:
+          - exp_labels: { subject: nqn.h, severity: warning }
+            exp_annotations: { summary: "a removed node has known the secret of nqn.h", runbook: "docs/operating/alerts.md#weftsecretexposed" }
+
+  - interval: 1h
+    input_series:
       - { series: 'weft_health_check{instance="a", code="adapter_without_secret", severity="warning", subject="nqn.a"}', values: '_ 1x3' }
       - { series: 'weft_health_check{instance="a", code="host_without_secret", severity="note", subject="nqn.h"}', values: '_ 1x3' }
     alert_rule_test:

@@ -145,6 +145,19 @@ impl Authenticator {
         })
     }
 
+    /// Returns the role of the credential whose token is in the value of an `Authorization` header.
+    ///
+    /// # Errors
+    /// The token is malformed, unknown or expired.
+    pub fn role_of(&self, authorization: &str) -> Result<Role, Denial> {
+        let (user, secret) = parse_authorization(authorization).unwrap_or_default();
+        let caller = self.holder_of(&parse_key(&secret)?, user.as_deref())?;
+        caller
+            .credential
+            .map(|(_, role)| role)
+            .ok_or(Denial::NoCertificate)
+    }
+
     /// Opens a session for the holder of the token `secret`, and returns the session and the session's token. If `user` is
     /// given, it must be the name of the credential.
     ///

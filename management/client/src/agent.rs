@@ -108,6 +108,11 @@ impl AgentState {
         )
     }
 
+    /// The address at which the agent listens for metrics.
+    pub(crate) fn metrics_listen(&self) -> Option<std::net::SocketAddr> {
+        self.0["metrics_listen"].as_str()?.parse().ok()
+    }
+
     /// The highest cluster level that the agent supports.
     #[must_use]
     pub fn max_level(&self) -> Level {
@@ -215,6 +220,15 @@ impl Client {
     pub async fn inspect_agent(&self, address: &str) -> Result<AgentState> {
         validate::address(address)?;
         self.inspect(address).await
+    }
+
+    /// Returns the address from which a node of `map` sees this client connect, if one replies.
+    pub async fn address_as_seen(&self, map: &weft_state::ClusterMap) -> Option<std::net::IpAddr> {
+        let node = map.nodes.values().find(|node| crate::view::node_is_up(node))?;
+        self.inspect(&node.control_address).await.ok()?.0["caller"]
+            .as_str()?
+            .parse()
+            .ok()
     }
 
     /// Connects to the admin service of the agent at `address`.

@@ -207,6 +207,16 @@ fn change_addresses(path: &Path, change: impl FnOnce(&mut BTreeSet<String>)) -> 
 }
 
 impl Client {
+    /// Returns the credential that this client has presented to its cluster.
+    #[must_use]
+    pub fn presented_credential(&self) -> Option<Credential> {
+        let key = self.identity().presented()?;
+        self.identity()
+            .credentials()
+            .into_iter()
+            .find(|own| own.claims().key == key)
+    }
+
     /// Returns the addresses at which the cluster of `map` requires TLS: its nodes', and those that this client was given.
     pub(crate) fn secure_addresses(&self, map: &ClusterMap) -> BTreeSet<String> {
         let addresses = map

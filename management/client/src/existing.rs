@@ -161,8 +161,6 @@ fn compare_volume(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> Resul
         ),
         difference("block size", volume.block_bytes, spec.block_bytes),
     ];
-    let missing = wanted.allowed_hosts.difference(&volume.allowed_hosts);
-    differences.extend(missing.map(|host| Some(format!("it does not allow host {host}"))));
     let labels = wanted.labels.iter();
     let missing = labels.filter(|(key, value)| volume.services.labels.get(*key) != Some(value));
     differences.extend(missing.map(|(key, value)| Some(format!("it lacks the label {key}={value}"))));

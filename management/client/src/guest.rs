@@ -183,7 +183,7 @@ impl Client {
 }
 
 /// What the NQNs of `weft volume mount` and of the CSI driver's nodes begin with.
-const MOUNTING_HOSTS: [&str; 2] = ["nqn.2026-11.io.weft:host:", "nqn.2026-11.io.weft:csi:"];
+const MOUNTING_HOSTS: [&str; 2] = [weft_state::hosts::MOUNT_PREFIX, weft_state::hosts::CSI_PREFIX];
 
 /// Checks that no agent has a guest of `volume`, apart from that of `own`, and that Weft has not mounted it on a host.
 pub(crate) async fn check_no_other_guest(

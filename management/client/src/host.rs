@@ -1,26 +1,51 @@
 //! Access to volumes for NVMe/TCP hosts.
 
+mod commands;
+mod proof;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use schemars::JsonSchema;
 use serde::Serialize;
 use weft_proto::fabrics::TransportType;
-use weft_proto::id::NodeId;
+use weft_proto::id::{ClusterId, NodeId};
 use weft_proto::nqn::{self, Nqn};
+use weft_state::hosts::{HostKind, ProofCommand};
 use weft_state::map::Node;
 use weft_state::map::Volume;
-use weft_state::names::shell_word;
 use weft_state::secrets::{Holder, Kind, Kinds, SecretSet};
+use weft_state::services::ServiceCommand;
 use weft_state::{ClusterMap, Command};
 
 use crate::owners::Owners;
 use crate::plan::APPLIED;
 use crate::volume::volume_named;
-use crate::{Client, Error, Result, parse};
+use crate::{Client, Error, Reference, Result, parse};
+pub use commands::secret_variable;
+use commands::{connect_line, connect_options, insert_key_line};
+pub use proof::{Authentication, HostConnections, HostProof, ProofKind, Readmission, Securing};
 
-/// The IANA port of NVMe/TCP.
-const NVME_TCP_PORT: u16 = 4420;
+/// A host to attach.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HostSpec {
+    /// The host's NQN.
+    pub host: Nqn,
+    /// How the host is to prove who it is, in a secure cluster.
+    pub authentication: Authentication,
+    /// Refuse if another machine has the volume. If two machines ask at the same time, both may be refused.
+    pub is_sole: bool,
+}
+
+impl From<&Nqn> for HostSpec {
+    fn from(host: &Nqn) -> Self {
+        Self {
+            host: host.clone(),
+            authentication: Authentication::Secret,
+            is_sole: false,
+        }
+    }
+}
 
 /// A host and the volumes that the host may use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
@@ -31,6 +56,9 @@ pub struct HostAccess {
     pub host: Nqn,
     /// The names of the volumes.
     pub volumes: Vec<String>,
+    /// What the host has to prove.
+    #[serde(flatten)]
+    pub proof: HostProof,
 }
 
 /// A host or guest that is connected to a volume.
@@ -51,6 +79,21 @@ pub struct HostAttachment {
     /// The volume's [`connect_lines`], with the options for the host's secrets. The lines refer to each secret by its
     /// [`secret_variable`].
     pub connect: Vec<String>,
+    /// All shell commands to run on the host, as root. They put no DH-HMAC-CHAP secret on a command line, unless the host
+    /// also has a TLS key. The first sets the variable of a secret that an attachment has issued, if the caller may read it.
+    pub commands: Vec<String>,
+    /// What the host has to prove.
+    #[serde(flatten)]
+    pub proof: HostProof,
+    /// The host's secrets, if the caller may read them.
+    #[serde(skip)]
+    pub revealed: SecretSet,
+    #[serde(skip)]
+    cluster: ClusterId,
+    #[serde(skip)]
+    transport: TransportType,
+    #[serde(skip)]
+    is_issued: bool,
     /// Commands to run before connecting, which put a TLS key into the kernel's keyring.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub prepare: Vec<String>,
@@ -78,7 +121,7 @@ pub struct HostAttachment {
 impl HostAttachment {
     /// Describes how `host` connects to the subsystem `subnqn`, which belongs to `volume` or to one of the volume's
     /// snapshots. `name` is the name of that volume or snapshot.
-    pub(crate) fn new(map: &ClusterMap, volume: &Volume, name: String, subnqn: Nqn, host: Nqn) -> Self {
+    fn new(map: &ClusterMap, volume: &Volume, name: String, subnqn: Nqn, host: Nqn) -> Result<Self> {
         let status = map.secrets.get(&Holder::Host(host.clone()));
         let secrets = status
             .map(|status| status.required.kinds.clone())
@@ -89,7 +132,13 @@ impl HostAttachment {
         let rdma_line = |address: &SocketAddr| {
             connect_line(TransportType::Rdma, &address.to_string(), &subnqn) + &options
         };
-        Self {
+        Ok(Self {
+            commands: Vec::new(),
+            proof: HostProof::of(map, &host),
+            revealed: SecretSet::new(),
+            cluster: crate::cluster::cluster_id(map)?,
+            transport: TransportType::Tcp,
+            is_issued: map.host_record(&host).is_issued,
             connect: lines.map(|line| line + &options).collect(),
             rdma_connect: rdma_addresses.iter().map(rdma_line).collect(),
             rdma_addresses,
@@ -105,81 +154,45 @@ impl HostAttachment {
             addresses: addresses(map, volume)
                 .filter_map(|address| address.parse().ok())
                 .collect(),
-        }
+        })
     }
 
-    /// Returns the attachment with the paths of `transport` in `connect` and `addresses`.
+    /// Returns the attachment with the paths of `transport` in `connect`, `commands` and `addresses`.
     #[must_use]
     pub fn over(mut self, transport: TransportType) -> Self {
         if transport == TransportType::Rdma {
             self.connect.clone_from(&self.rdma_connect);
             self.addresses.clone_from(&self.rdma_addresses);
         }
+        self.transport = transport;
+        // Results end up in logs, which is no place for the secrets that an administrator keeps.
+        let shown = if self.is_issued {
+            self.revealed.clone()
+        } else {
+            SecretSet::new()
+        };
+        self.commands = self.commands_with(&shown);
         self
     }
 
-    /// Returns all commands to run on the host, with `secrets` in place of their variables.
+    /// Returns all commands to run on the host. The first ones set the variables of `secrets`.
     #[must_use]
-    pub fn commands(&self, secrets: &SecretSet) -> Vec<String> {
-        let fill = |line: &String| {
-            secrets.iter().fold(line.clone(), |line, (kind, secret)| {
-                line.replace(&reference(*kind), secret.expose())
-            })
-        };
-        self.prepare.iter().chain(&self.connect).map(fill).collect()
+    pub fn commands_with(&self, secrets: &SecretSet) -> Vec<String> {
+        let mut lines = Vec::from_iter(commands::assignments(secrets));
+        if self.secrets.is_empty() || self.secrets.contains(&Kind::TlsPsk) {
+            lines.extend(self.prepare.iter().chain(&self.connect).cloned());
+        } else {
+            lines.extend(commands::store_lines(self.cluster, &self.host));
+            lines.extend(commands::kernel_lines(
+                self.transport,
+                &self.addresses,
+                &self.subnqn,
+                &self.host,
+                &self.secrets,
+            ));
+        }
+        lines
     }
-}
-
-/// Returns the name of the shell variable that stands for a secret in commands.
-#[must_use]
-pub fn secret_variable(kind: Kind) -> &'static str {
-    match kind {
-        Kind::Host => "DHCHAP_SECRET",
-        Kind::Controller => "DHCHAP_CTRL_SECRET",
-        Kind::TlsPsk => "TLS_KEY",
-    }
-}
-
-fn reference(kind: Kind) -> String {
-    format!("\"${}\"", secret_variable(kind))
-}
-
-/// Returns the options of `nvme connect` for these secrets.
-fn connect_options(secrets: &Kinds, host: &Nqn, subnqn: &Nqn) -> String {
-    let options = secrets.iter().map(|kind| match kind {
-        Kind::Host => format!(" --dhchap-secret {}", reference(*kind)),
-        Kind::Controller => format!(" --dhchap-ctrl-secret {}", reference(*kind)),
-        // Without the serial, Linux takes at each reconnect any key whose identity begins with the host's and the
-        // subsystem's NQN. That may be a former key, or the key of a volume with a longer name.
-        Kind::TlsPsk => format!(" --tls_key {} --tls", key_serial(host, subnqn)),
-    });
-    options.collect()
-}
-
-/// Returns the command that derives the TLS key for one subsystem, and prints its identity.
-fn check_key_line(host: &Nqn, subnqn: &Nqn) -> String {
-    format!(
-        "nvme check-tls-key --keydata {} --hostnqn '{}' --subsysnqn {} --identity 1",
-        reference(Kind::TlsPsk),
-        host.as_str().replace('\'', r"'\''"),
-        shell_word(&subnqn.to_string())
-    )
-}
-
-/// Returns a shell word that expands to the kernel's serial of the subsystem's TLS key, or to an empty string if the key is
-/// missing.
-///
-/// A line of `/proc/keys` ends with the identity and the key's length, which is 0 for a revoked key.
-fn key_serial(host: &Nqn, subnqn: &Nqn) -> String {
-    let check = check_key_line(host, subnqn);
-    format!(r#""$(grep -F " $({check}): " /proc/keys | awk '$NF {{print "0x" $1; exit}}')""#)
-}
-
-/// Returns the command that inserts the TLS key into the kernel's keyring, unless the key is already there. nvme-cli would
-/// revoke the existing key, and the paths that use that key could not reconnect.
-fn insert_key_line(host: &Nqn, subnqn: &Nqn) -> String {
-    let check = check_key_line(host, subnqn);
-    format!("test -n {} || {check} --insert", key_serial(host, subnqn))
 }
 
 /// A host or guest that was detached from a volume.
@@ -206,51 +219,90 @@ impl Client {
         Ok(host_access(&self.map().await?))
     }
 
-    /// Allows a host to connect to a volume. Succeeds if the host is already allowed.
+    /// Allows a host to connect to `VOLUME`, or to read `VOLUME@SNAPSHOT`. Succeeds if the host is already allowed.
     ///
-    /// White space after the NQN is dropped. When this call succeeds, hosts that were detached earlier can no longer change
-    /// the volume.
+    /// In a secure cluster a host without another volume gets the proof that `host` asks for, by default a secret. The
+    /// result says what the host has to prove. White space after the NQN is dropped. When this call succeeds, hosts that were
+    /// detached earlier can no longer change the volume.
     ///
     /// # Errors
     /// `Invalid` if the NQN has a control character.
-    pub async fn attach_host(&self, volume: &str, host: &Nqn) -> Result<HostAttachment> {
-        let host = &parse::nqn(host.as_str()).map_err(Error::invalid)?;
-        let mut map = self.map().await?;
-        let volume = &volume_named(&map, volume)?.clone();
-        self.wait_for_withdrawal(&map, volume).await?;
-        if !volume.allowed_hosts.contains(host) {
-            self.allow_host(volume, host).await?;
-            map = self.map_with_host(map).await?;
-        }
-        Ok(HostAttachment::new(
-            &map,
-            volume,
-            volume.name.clone(),
-            volume.subnqn.clone(),
-            host.clone(),
-        ))
+    pub async fn attach_host(&self, name: &str, host: impl Into<HostSpec>) -> Result<HostAttachment> {
+        self.attach(name, host.into()).await
     }
 
-    /// Like [`Client::attach_host`], but `host` must be the only host of the volume.
-    ///
-    /// # Errors
-    /// `Refused` if another host is attached. If two hosts call this at the same time, both may be refused.
-    pub async fn attach_sole_host(&self, volume: &str, host: &Nqn) -> Result<HostAttachment> {
-        let check = |found: &Volume| match found.allowed_hosts.iter().find(|other| *other != host) {
-            Some(other) => Err(Error::refused(format!("volume {volume} is in use by {other}"))
-                .with_hint("detach it there first")),
-            None => Ok(()),
-        };
+    async fn attach(&self, name: &str, spec: HostSpec) -> Result<HostAttachment> {
+        let host = parse::nqn(spec.host.as_str()).map_err(Error::invalid)?.public();
         let map = self.map().await?;
-        let before = volume_named(&map, volume)?;
-        check(before)?;
-        let attached = self.attach_host(volume, host).await?;
-        // If two hosts have passed the first check, the host that was attached later sees the other host here.
-        let result = check(volume_named(&self.map().await?, volume)?);
-        if result.is_err() && !before.allowed_hosts.contains(host) {
-            self.disallow_host(before, host).await?;
+        let (volume, snapshot) = Reference::parse(name)?.resolve(&map)?;
+        let check_sole = |found: &Volume| {
+            let mut others = found
+                .allowed_hosts
+                .iter()
+                .filter(|other| other.plain() != host.plain());
+            match others.next().filter(|_| spec.is_sole && snapshot.is_none()) {
+                Some(other) => Err(Error::refused(format!("volume {name} is in use by {other}"))
+                    .with_hint("detach it there first")),
+                None => Ok(()),
+            }
+        };
+        check_sole(volume)?;
+        if snapshot.is_none() {
+            self.wait_for_withdrawal(&map, volume).await?;
         }
-        result.map(|()| attached)
+        let takes_proof = map.issues_proofs() && map.host_kind(&host) == HostKind::Network;
+        let command = match (spec.authentication.proof().filter(|_| takes_proof), snapshot) {
+            (Some(proof), _) => ProofCommand::Attach {
+                volume: volume.id,
+                snapshot,
+                host: host.clone(),
+                proof,
+                operator: None,
+            }
+            .into(),
+            (None, Some(snapshot)) => ServiceCommand::SetSnapshotHost {
+                volume: volume.id,
+                snapshot,
+                host: host.clone(),
+                allowed: true,
+            }
+            .into(),
+            (None, None) => Command::AllowHost {
+                volume: volume.id,
+                host: host.clone(),
+            },
+        };
+        if takes_proof || snapshot.is_some() || !volume.allowed_hosts.contains(&host) {
+            self.propose(command).await?;
+        }
+        // A volume operator sees the secrets of only those hosts that have its volumes.
+        let mut after = None;
+        if spec.is_sole || !map.security.is_open() {
+            after = Some(self.map().await.map_err(|error| error.with_detail(APPLIED))?);
+        }
+        let after = after.as_ref().unwrap_or(&map);
+        // If two hosts have passed the first check, the host that was attached later sees the other host here.
+        if let Some(Err(error)) = after.volumes.get(&volume.id).map(check_sole) {
+            if !volume.allowed_hosts.contains(&host) {
+                self.disallow_host(volume, &host).await?;
+            }
+            return Err(error);
+        }
+        let subnqn = match snapshot {
+            Some(snapshot) => volume.services.snapshots[&snapshot].subnqn(crate::cluster::cluster_id(&map)?),
+            None => volume.subnqn.clone(),
+        };
+        let mut attached = HostAttachment::new(after, volume, name.to_owned(), subnqn, host)?;
+        if !attached.secrets.is_empty() {
+            let held = self
+                .held_secrets(after, &Holder::Host(attached.host.clone()))
+                .await;
+            attached.revealed = match held {
+                Err(error) if error.is_denial() => SecretSet::new(),
+                held => held.map_err(|error| error.with_detail(APPLIED))?.current,
+            };
+        }
+        Ok(attached.over(TransportType::Tcp))
     }
 
     /// Revokes a host's access to a volume, which closes the host's connections. After success, the host can no longer
@@ -298,16 +350,6 @@ impl Client {
         })
         .await?;
         volume_named(&self.map().await?, &volume.name).cloned()
-    }
-
-    /// Returns a map that shows which secrets a host has, for a host that was attached after `earlier` was read.
-    ///
-    /// A volume operator sees the secrets of only the hosts that are attached to the operator's volumes.
-    pub(crate) async fn map_with_host(&self, earlier: ClusterMap) -> Result<ClusterMap> {
-        if earlier.security.is_open() {
-            return Ok(earlier);
-        }
-        self.map().await.map_err(|error| error.with_detail(APPLIED))
     }
 
     pub(crate) async fn allow_host(&self, volume: &Volume, host: &Nqn) -> Result<()> {
@@ -361,7 +403,11 @@ pub(crate) fn host_access(map: &ClusterMap) -> Vec<HostAccess> {
     }
     hosts
         .into_iter()
-        .map(|(host, volumes)| HostAccess { host, volumes })
+        .map(|(host, volumes)| HostAccess {
+            proof: HostProof::of(map, &host),
+            host,
+            volumes,
+        })
         .collect()
 }
 
@@ -420,7 +466,7 @@ impl Client {
     pub async fn check_transport(&self, volume: &str, host: &Nqn, transport: TransportType) -> Result<()> {
         if transport == TransportType::Rdma {
             let map = self.map().await?;
-            rdma_addresses(&map, volume_named(&map, volume)?, host)?;
+            rdma_addresses(&map, volume_named(&map, volume)?, &host.public())?;
         }
         Ok(())
     }
@@ -429,15 +475,4 @@ impl Client {
 fn connect_lines_to(map: &ClusterMap, volume: &Volume, subnqn: &Nqn) -> Vec<String> {
     let line = |address| connect_line(TransportType::Tcp, address, subnqn);
     addresses(map, volume).map(line).collect()
-}
-
-fn connect_line(transport: TransportType, address: &str, subnqn: &Nqn) -> String {
-    // `nvme connect` takes an IPv6 address without brackets.
-    let (host, port) = match address.parse::<SocketAddr>() {
-        Ok(address) => (address.ip().to_string(), address.port()),
-        Err(_) => (address.to_owned(), NVME_TCP_PORT),
-    };
-    let host = shell_word(&host);
-    let subnqn = shell_word(&subnqn.to_string());
-    format!("nvme connect -t {transport} -a {host} -s {port} -n {subnqn} -k 5 -c 2 -l -1")
 }

@@ -17,6 +17,9 @@ use crate::{Client, Error, ErrorKind, Result, agent, format_names, view};
 /// Longer than an agent waits for its key command.
 const LIST_TIMEOUT: Duration = Duration::from_secs(25);
 
+/// How long a new volume waits for an agent to look at the mode of its file of keys.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The cluster keys, by their IDs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
@@ -148,10 +151,36 @@ impl Client {
         })
     }
 
+    /// Fails if a node says that other users can read its cluster keys. Every node has the same keys.
+    async fn check_keys_are_private(&self, map: &ClusterMap) -> Result<()> {
+        let ask = async |node: &Node| {
+            let address = &node.control_address;
+            let request = NewVolumeKeyRequest {
+                check_only: true,
+                ..Default::default()
+            };
+            let reply =
+                async { agent::reply(address, self.data(address).await?.new_volume_key(request).await) };
+            match tokio::time::timeout(CHECK_TIMEOUT, reply).await {
+                Ok(Err(error)) if error.kind() == ErrorKind::Refused => Err(cannot_encrypt(node, &error)),
+                _ => Ok(()),
+            }
+        };
+        let nodes = map.nodes.values().filter(|node| view::node_is_up(node));
+        join_all(Vec::from_iter(nodes.map(&ask)))
+            .await
+            .into_iter()
+            .collect()
+    }
+
     /// Has an agent draw and wrap the key of a new volume.
     pub(crate) async fn new_volume_key(&self, map: &ClusterMap, uuid: [u8; 16]) -> Result<WrappedKey> {
         map.require(Feature::Encryption)?;
+        if map.supports(Feature::ExposedSecrets) {
+            self.check_keys_are_private(map).await?;
+        }
         let request = NewVolumeKeyRequest {
+            check_only: false,
             uuid: uuid.into(),
             cluster_key: map.cluster_key.clone().unwrap_or_default(),
         };
@@ -172,14 +201,18 @@ impl Client {
                     });
                 }
                 Err(error) if error.kind() == ErrorKind::Unreachable => failure = error,
-                Err(error) => {
-                    let message = format!("node {} cannot encrypt a volume: {}", node.name, error.message());
-                    return Err(Error::new(error.kind(), message));
-                }
+                Err(error) => return Err(cannot_encrypt(node, &error)),
             }
         }
         Err(failure)
     }
+}
+
+fn cannot_encrypt(node: &Node, error: &Error) -> Error {
+    Error::new(
+        error.kind(),
+        format!("node {} cannot encrypt a volume: {}", node.name, error.message()),
+    )
 }
 
 /// Refuses a rotation to the current key, since its success would be the cue to delete that key. Repeating the command is

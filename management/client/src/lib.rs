@@ -11,7 +11,7 @@
 //! let client = Client::new(["10.0.0.1:7420", "10.0.0.2:7420"])?;
 //! client.create_volume(&VolumeSpec::new("vm1", 100 << 30)).await?;
 //! let host: Nqn = "nqn.2014-08.org.example:host1".parse()?;
-//! let connect_lines = client.attach_host("vm1", &host).await?.connect;
+//! let run_on_the_host = client.attach_host("vm1", &host).await?.commands;
 //! # Ok(())
 //! # }
 //! ```
@@ -71,6 +71,7 @@ mod reencode;
 mod refusal;
 mod replication;
 mod salvage;
+mod scrape;
 mod scrub;
 mod secrets;
 mod security;
@@ -117,7 +118,10 @@ pub use filters::{FilterInfo, FilterValue, VolumeFilter};
 pub use guest::{GuestAttachment, GuestSpec};
 pub use health::{ACCESS_DENIED, AgentHealth, HealthReport, NO_AGENT, NoLeader};
 pub use holds::SnapshotReader;
-pub use host::{ConnectedHost, Detachment, HostAccess, HostAttachment, connect_lines, secret_variable};
+pub use host::{
+    Authentication, ConnectedHost, Detachment, HostAccess, HostAttachment, HostConnections, HostProof,
+    HostSpec, ProofKind, Readmission, Securing, connect_lines, secret_variable,
+};
 pub use info::{DriveInfo, ExternalInfo, NodeInfo, PoolInfo, RegistrantInfo, VolumeInfo, ZonesInfo};
 pub use keys::{KeyStatus, NodeKeys};
 pub use maintenance::{MAINTENANCE_MAX, Maintenance, StopVerdict};
@@ -134,6 +138,7 @@ pub use replication::{
     ReplicationState,
 };
 pub use salvage::{PendingSalvage, SalvageReport};
+pub use scrape::{ScrapeAuthority, ScrapeTargets};
 pub use scrub::{ScrubStatus, StartedScrub};
 pub use secrets::{AgentHost, RevealedSecrets, SecretSummary, parse_secret};
 pub use security::{FIRST_ADMINISTRATOR, NodeSecurity, SecurityChange, SecurityStatus};

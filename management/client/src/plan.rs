@@ -72,11 +72,7 @@ impl Client {
 
     /// Returns the role in the certificate with which `map` was read. A volume operator's map has only its own pools.
     pub(crate) fn role(&self, map: &ClusterMap) -> Option<Role> {
-        let key = self.identity().presented()?;
-        let credentials = self.identity().credentials();
-        let presented = credentials
-            .iter()
-            .find(|credential| credential.claims().key == key)?;
+        let presented = self.presented_credential()?;
         let operator = Role::VolumeOperator(map.pools.keys().copied().collect());
         [Role::Administrator, Role::ReadOnly, operator]
             .into_iter()

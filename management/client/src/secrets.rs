@@ -5,7 +5,7 @@ use serde::Serialize;
 use weft_auth::{ChapSecret, Group, Hash, TlsPsk};
 use weft_proto::nqn::Nqn;
 use weft_state::secrets::{
-    Holder, Kind, Kinds, Secret, SecretChange, SecretCommand, SecretSet, SecretStatus,
+    Held, Holder, Kind, Kinds, Secret, SecretChange, SecretCommand, SecretSet, SecretStatus,
 };
 use weft_state::{ClusterMap, Command, Feature};
 
@@ -142,16 +142,36 @@ impl Client {
     pub async fn reveal_secrets(&self, holder: &Holder) -> Result<RevealedSecrets> {
         let map = self.map().await?;
         status_of(&map, holder)?;
-        let held = self
-            .explain(self.metadata.host_secrets().await)
-            .await?
-            .remove(holder);
-        let (secrets, previous) = held.map(|held| (held.current, held.previous)).unwrap_or_default();
+        let Held {
+            current: secrets,
+            previous,
+            ..
+        } = self.held_secrets(&map, holder).await?;
         let summary = SecretSummary::new(&map, holder);
         Ok(RevealedSecrets {
             summary,
             secrets,
             previous,
+        })
+    }
+
+    /// Fetches the secrets of `holder`. A volume operator gets those of the hosts that it has created.
+    pub(crate) async fn held_secrets(&self, map: &ClusterMap, holder: &Holder) -> Result<Held> {
+        let volume = match holder {
+            Holder::Host(host) if map.supports(Feature::HostProofs) => map.volumes_of(host).next(),
+            _ => None,
+        };
+        let all = match volume {
+            Some(volume) => self.metadata.volume_secrets(volume.id).await,
+            None => self.metadata.host_secrets().await,
+        };
+        self.explain(all).await?.remove(holder).ok_or_else(|| {
+            Error::denied(
+                "forbidden",
+                &format!(
+                    "only an administrator, or the credential that has created {holder}, may read its secrets"
+                ),
+            )
         })
     }
 

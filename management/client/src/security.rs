@@ -33,6 +33,8 @@ pub struct SecurityStatus {
     pub oldest_authority: Option<u32>,
     /// Whether hosts without a secret are refused.
     pub requires_host_secrets: bool,
+    /// Whether other machines need a credential for the agents' metrics, unless an agent's `metrics_security` says otherwise.
+    pub private_metrics: bool,
 }
 
 /// The security settings to change. The default changes nothing.
@@ -43,6 +45,8 @@ pub struct SecurityChange {
     pub node_lifetime: Option<Duration>,
     /// Whether hosts without a secret are refused.
     pub require_host_secrets: Option<bool>,
+    /// Whether other machines need a credential for the agents' metrics.
+    pub private_metrics: Option<bool>,
     /// Confirms that all programs have the certificate of the authority that signs now.
     pub programs_updated: bool,
 }
@@ -98,6 +102,7 @@ impl Client {
             nodes: join_all(nodes).await,
             oldest_authority: trust.authorities.first().map(|oldest| oldest.number),
             requires_host_secrets: map.requires_host_secrets,
+            private_metrics: trust.has_private_metrics,
         }
     }
 
@@ -164,6 +169,10 @@ impl Client {
         if let Some(seconds) = change.node_lifetime.map(|lifetime| lifetime.as_secs()) {
             check_lifetime(seconds)?;
             commands.push(Command::Security(SecurityCommand::SetNodeLifetime(seconds)));
+        }
+        if let Some(is_private) = change.private_metrics {
+            map.require(Feature::PrivateMetrics)?;
+            commands.push(Command::Security(SecurityCommand::SetPrivateMetrics(is_private)));
         }
         if change.programs_updated {
             map.require(Feature::ProgramsAuthority)?;

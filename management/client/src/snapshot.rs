@@ -14,10 +14,9 @@ use weft_state::model::Operation;
 use weft_state::services::{NewSnapshot, ServiceCommand, Snapshot};
 use weft_state::{ClusterMap, Command, Feature};
 
-use crate::cluster::cluster_id;
 use crate::selection::selector_of_schedule;
 use crate::volume::volume_named;
-use crate::{Client, Detachment, Error, HostAttachment, Result, host, parse, unix_now, validate};
+use crate::{Client, Detachment, Error, Result, host, unix_now, validate};
 
 /// How long to wait for the owner to count each snapshot's exclusive data.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -304,24 +303,6 @@ impl Client {
         Ok(SnapshotInfo::new(&map, found, snapshot, known))
     }
 
-    /// Lets a host read a snapshot, and returns the commands with which the host connects.
-    pub async fn attach_snapshot(&self, volume: &str, name: &str, host: &Nqn) -> Result<HostAttachment> {
-        let host = parse::nqn(host.as_str()).map_err(Error::invalid)?;
-        let map = self.map().await?;
-        let found = volume_named(&map, volume)?;
-        let (id, snapshot) = snapshot_named(found, name)?;
-        self.set_snapshot_host(found.id, id, &host, true).await?;
-        let subnqn = snapshot.subnqn(cluster_id(&map)?);
-        let found = found.clone();
-        Ok(HostAttachment::new(
-            &self.map_with_host(map).await?,
-            &found,
-            format!("{volume}@{name}"),
-            subnqn,
-            host,
-        ))
-    }
-
     /// Revokes a host's access to a snapshot, and closes the host's connections.
     pub async fn detach_snapshot(&self, volume: &str, name: &str, host: &str) -> Result<Detachment> {
         let map = self.map().await?;
@@ -334,7 +315,13 @@ impl Client {
                 snapshot.allowed_hosts.iter().map(Nqn::to_string),
             ));
         };
-        self.set_snapshot_host(found.id, id, host, false).await?;
+        let command = ServiceCommand::SetSnapshotHost {
+            volume: found.id,
+            snapshot: id,
+            host: host.clone(),
+            allowed: false,
+        };
+        self.propose(command.into()).await?;
         Ok(Detachment {
             host: host.clone(),
             kept: None,
@@ -342,22 +329,6 @@ impl Client {
             disconnected_from: Vec::new(),
             connections_unknown: Vec::new(),
         })
-    }
-
-    async fn set_snapshot_host(
-        &self,
-        volume: VolumeId,
-        snapshot: SnapshotId,
-        host: &Nqn,
-        allowed: bool,
-    ) -> Result<()> {
-        let command = ServiceCommand::SetSnapshotHost {
-            volume,
-            snapshot,
-            host: host.clone(),
-            allowed,
-        };
-        self.propose(command.into()).await.map(drop)
     }
 
     /// Makes the cluster take a snapshot once per interval `every`, and keep the last `keep` snapshots. A `keep` of 0

@@ -175,7 +175,15 @@ impl Client {
             let mut admin = agent::connect(address, self.identity())
                 .await?
                 .max_decoding_message_size(LOG_BYTES_MAX);
-            agent::reply(address, admin.inspect(InspectRequest { log: true }).await)
+            agent::reply(
+                address,
+                admin
+                    .inspect(InspectRequest {
+                        log: true,
+                        ..Default::default()
+                    })
+                    .await,
+            )
         };
         let timed_out = |_| {
             Error::unreachable(format!(

@@ -27,7 +27,7 @@ use crate::pool::pool_named;
 use crate::text::as_display;
 use crate::{
     Client, Error, ExtraOptions, Result, TrashedVolume, VolumeChange, VolumeInfo, VolumeOptions,
-    connect_lines, guest, parse, refusal, validate, view,
+    connect_lines, guest, refusal, validate, view,
 };
 
 /// A volume to create.
@@ -46,8 +46,6 @@ pub struct VolumeSpec {
     pub no_redundancy: bool,
     /// The logical block size that hosts see: 512 or 4096.
     pub block_bytes: u32,
-    /// Hosts that are attached from the start.
-    pub allowed_hosts: BTreeSet<Nqn>,
     /// Whether the volume's data is encrypted on the drives.
     pub encrypt: bool,
     /// The volume's compression; `None` for the pool's default.
@@ -71,7 +69,6 @@ impl VolumeSpec {
             geometry: None,
             no_redundancy: false,
             block_bytes: 4096,
-            allowed_hosts: BTreeSet::new(),
             encrypt: false,
             compression: None,
             labels: Labels::new(),
@@ -118,10 +115,7 @@ impl VolumeSpec {
     pub fn apply(&mut self, options: &VolumeOptions) {
         let mut combined = self.options();
         combined.overlay(options);
-        *self = Self {
-            allowed_hosts: std::mem::take(&mut self.allowed_hosts),
-            ..Self::with_options(&self.name, combined)
-        };
+        *self = Self::with_options(&self.name, combined);
     }
 
     /// Builds the argument of [`Command::CreateVolume`], with a random UUID, for callers that propose it themselves.
@@ -134,7 +128,6 @@ impl VolumeSpec {
         if self.geometry.is_some_and(|geometry| geometry.m == 0) {
             map.require(Feature::NoParity)?;
         }
-        let hosts = self.allowed_hosts.iter().map(|host| parse::nqn(host.as_str()));
         Ok(NewVolume {
             name: self.name.clone(),
             pool: pool_named(map, &self.pool)?.id,
@@ -143,7 +136,7 @@ impl VolumeSpec {
             geometry: self.geometry,
             uuid: rand::random(),
             subnqn: view::volume_subnqn(cluster_id(map)?, &self.name),
-            allowed_hosts: hosts.collect::<Result<_, _>>().map_err(Error::invalid)?,
+            allowed_hosts: BTreeSet::new(),
             presentation: Presentation::All,
             preferred: None,
             // Below level 5 the field would be refused. `off` can be omitted there, because no pool has a default

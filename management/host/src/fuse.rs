@@ -80,7 +80,7 @@ impl Connector for Fuse {
         ensure!(
             tls_key.is_none(),
             "host {} has a TLS key, which FUSE cannot use; load the module nvme-tcp, or remove the key",
-            target.host
+            target.host.public()
         );
         ensure!(
             target.transport.is_tcp(),

@@ -3,8 +3,9 @@
 //! Paths are opened through `/dev/nvme-fabrics`, as `nvme connect` does. That keeps secrets off command lines.
 
 use std::fs::{self, File};
-use std::io::Write as _;
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -29,6 +30,17 @@ pub(crate) fn is_available(transport: TransportType) -> bool {
     let module = format!("nvme_{transport}");
     let is_loaded = || Path::new("/sys/module").join(&module).exists() && Path::new(FABRICS).exists();
     is_loaded() || tools::run("modprobe", &[&format!("nvme-{transport}")]).is_ok() && is_loaded()
+}
+
+/// Whether the kernel has DH-HMAC-CHAP. Linux 6.1 takes and lists the option even if it was built without the feature, so
+/// only its symbols tell. Call it after [`is_available`], which loads the modules.
+pub(crate) fn can_authenticate() -> bool {
+    let symbols = File::open("/proc/kallsyms").map(BufReader::new);
+    let mut lines = symbols
+        .into_iter()
+        .flat_map(BufReader::lines)
+        .map_while(Result::ok);
+    lines.any(|line| line.split_whitespace().nth(2) == Some("nvme_auth_negotiate"))
 }
 
 pub(crate) fn check_ready(transport: TransportType) -> anyhow::Result<()> {
@@ -149,6 +161,18 @@ impl Controller {
         })
     }
 
+    /// Takes the host's name, which may have a key, and its secrets from the view of other users. Linux shows them to all.
+    fn hide_access(&self) {
+        for (name, mode) in [
+            ("hostnqn", 0o400),
+            ("dhchap_secret", 0o600),
+            ("dhchap_ctrl_secret", 0o600),
+        ] {
+            // A kernel without authentication has no such file.
+            let _ = fs::set_permissions(self.0.join(name), fs::Permissions::from_mode(mode));
+        }
+    }
+
     pub(crate) fn delete(&self) -> anyhow::Result<()> {
         let deleted = fs::write(self.0.join("delete_controller"), "1");
         if self.0.exists() {
@@ -209,6 +233,7 @@ impl Access {
         let options = self.options(address, io_queues)?;
         let fabrics = File::options().write(true).open(FABRICS);
         let opened = fabrics.and_then(|mut file| file.write_all(options.as_bytes()));
+        controllers(&self.subnqn).iter().for_each(Controller::hide_access);
         let needs = if self.tls_key.is_some() {
             " with TLS, which needs tlshd"
         } else if self.dhchap_secret.is_some() {

@@ -177,6 +177,48 @@ impl Host {
         self.record(volume).subnqn()
     }
 
+    /// Returns the host NQN with which `volume` is connected, if that was recorded.
+    #[must_use]
+    pub fn host_nqn(&self, volume: &str) -> Option<Nqn> {
+        fs::read_to_string(self.record(volume).host_file())
+            .ok()?
+            .parse()
+            .ok()
+    }
+
+    /// Returns the names of the connected volumes.
+    #[must_use]
+    pub fn volumes(&self) -> Vec<String> {
+        let files =
+            tools::entries(&self.directory).filter(|file| file.extension().is_some_and(|own| own == "name"));
+        let names = files.filter_map(|file| fs::read_to_string(file).ok());
+        names.filter(|name| self.device(name).is_some()).collect()
+    }
+
+    /// Returns the number of I/O queues on the kernel's paths to a volume.
+    #[must_use]
+    pub fn io_queues(&self, volume: &str) -> Option<u16> {
+        self.kernel_paths(volume)
+            .iter()
+            .filter_map(kernel::Controller::io_queues)
+            .max()
+    }
+
+    /// Whether the kernel would connect a new volume over `transport`.
+    fn uses_kernel(&self, transport: TransportType) -> bool {
+        match self.method {
+            Method::Kernel => true,
+            Method::Auto => !transport.is_tcp() || kernel::is_available(TransportType::Tcp),
+            Method::Fuse => false,
+        }
+    }
+
+    /// Whether a new connection over `transport` can prove a DH-HMAC-CHAP secret.
+    #[must_use]
+    pub fn can_authenticate(&self, transport: TransportType) -> bool {
+        !self.uses_kernel(transport) || kernel::is_available(transport) && kernel::can_authenticate()
+    }
+
     /// Returns the name under which a subsystem was connected. Its volume may have been renamed since.
     #[must_use]
     pub fn name_of(&self, subnqn: &Nqn) -> Option<String> {
@@ -242,21 +284,16 @@ impl Host {
         target: &Target,
         tls_key: Option<&TlsPsk>,
     ) -> anyhow::Result<PathBuf> {
-        let connector: &dyn Connector = match (self.find(volume), self.method) {
-            (Some((_, other, device)), _) if other != target.subnqn => {
+        let connector: &dyn Connector = match self.find(volume) {
+            Some((_, other, device)) if other != target.subnqn => {
                 bail!(
                     "another volume of the name {volume} is still connected, as {}",
                     device.display()
                 )
             }
-            (Some((connector, ..)), _) => connector,
-            (None, Method::Kernel) => &kernel::Kernel,
-            (None, Method::Auto)
-                if !target.transport.is_tcp() || kernel::is_available(TransportType::Tcp) =>
-            {
-                &kernel::Kernel
-            }
-            (None, Method::Auto | Method::Fuse) => &self.fuse,
+            Some((connector, ..)) => connector,
+            None if self.uses_kernel(target.transport) => &kernel::Kernel,
+            None => &self.fuse,
         };
         // First, so that a disconnect finds the paths of an interrupted connect.
         let record = self.record(volume);
@@ -274,6 +311,7 @@ impl Host {
         // The new device may get the node of a device that has vanished.
         links::remove_outdated();
         connector.connect(&target, tls_key)?;
+        record.set_host(&target.host)?;
         wait_for("the device to appear", || {
             Ok(connector.device(&target.subnqn).filter(|device| device.exists()))
         })

@@ -1,8 +1,9 @@
 //! The files that a [`Host`](crate::Host) keeps for a connected volume.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write as _};
 use std::net::SocketAddr;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
@@ -48,6 +49,22 @@ impl Record {
         self.0.with_extension("name")
     }
 
+    /// Has the NQN with which the host has connected, which may have a key. Release 0.3 did not write it.
+    pub(crate) fn host_file(&self) -> PathBuf {
+        self.0.with_extension("host")
+    }
+
+    pub(crate) fn set_host(&self, host: &Nqn) -> anyhow::Result<()> {
+        let file = File::options()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(self.host_file());
+        file.and_then(|mut file| file.write_all(host.as_str().as_bytes()))
+            .context("cannot record the host's name")
+    }
+
     pub(crate) fn user_file(&self) -> PathBuf {
         self.0.with_extension("user")
     }
@@ -59,6 +76,7 @@ impl Record {
     pub(crate) fn remove(&self) -> anyhow::Result<()> {
         for file in [
             self.name_file(),
+            self.host_file(),
             self.user_file(),
             self.log_file(),
             self.0.with_extension("paths"),

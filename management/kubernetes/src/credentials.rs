@@ -1,12 +1,13 @@
 //! The credentials that are kept in Secrets.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use serde_json::json;
-use weft_client::{Client, CredentialInfo, RoleSpec, unix_now};
+use weft_client::{Client, CredentialInfo, RoleSpec, ScrapeAuthority, unix_now};
 use weft_security::{Credential, Identity, fingerprint};
+use weft_state::Feature;
 use weft_state::security::CREDENTIAL_LIFETIME_SECONDS;
 
 use crate::objects::{Metadata, Secret};
@@ -17,6 +18,9 @@ const KEY: &str = "credential.pem";
 
 /// The start of the names of the driver's credentials.
 const DRIVER: &str = "kubernetes-csi";
+
+/// The start of the names of Prometheus's credentials.
+const SCRAPER: &str = "kubernetes-metrics";
 
 /// How long a replaced credential stays valid. A kubelet updates a pod's copy of a Secret within about two minutes.
 const OVERLAP_SECONDS: u64 = 600;
@@ -157,6 +161,56 @@ pub(crate) async fn keep_driver(
     }
     tracing::info!(name = info.name, pools = ?info.pools, "issued the driver's credential");
     Ok(())
+}
+
+/// Keeps a Secret with a read-only token, the authority's certificate, and a scrape job that has both.
+pub(crate) async fn keep_scraper(release: &Release, cluster: &Cluster) -> anyhow::Result<()> {
+    if !cluster.map.supports(Feature::PrivateMetrics) {
+        return Ok(());
+    }
+    let (client, name) = (&cluster.client, release.name("metrics"));
+    let stored = Stored::read(release, &name).await?;
+    let registered = client.credentials().await?;
+    let is_valid = |stored: &&Stored| {
+        registered.iter().any(|own| stored.is(own)) && unix_now() < stored.credential.claims().expires_at
+    };
+    let Some(stored) = stored.as_ref().filter(is_valid) else {
+        revoke_others(client, SCRAPER, None).await?;
+        let lifetime = Duration::from_secs(CREDENTIAL_LIFETIME_SECONDS);
+        let (info, credential) = client
+            .create_credential(&unique_name(SCRAPER), &RoleSpec::ReadOnly, lifetime, true)
+            .await?;
+        tracing::info!(name = info.name, "issued a credential for the metrics");
+        // The next pass adds the rest.
+        return match stored {
+            Some(stored) => stored.replace(release, &credential).await,
+            None => create(release, &name, &credential).await,
+        };
+    };
+    stored.renew(release, cluster).await?;
+    let (authority, targets) = (
+        client.authority_certificate().await?,
+        client.scrape_targets(&cluster.map).await?,
+    );
+    let secret = release.api.require::<Secret>(&name).await?;
+    let mut changes = BTreeMap::new();
+    let job = targets.job(Some((&stored.credential, ScrapeAuthority::Inline(&authority))));
+    for (key, value) in [
+        ("token", stored.credential.key().to_token()),
+        ("ca.crt", authority),
+        ("scrape-job.yaml", job),
+    ] {
+        if secret.value(key)?.as_deref() != Some(value.as_bytes()) {
+            changes.insert(key, value);
+        }
+    }
+    if changes.is_empty() {
+        return Ok(());
+    }
+    release
+        .api
+        .patch::<Secret>(&secret.metadata, json!({ "stringData": changes }))
+        .await
 }
 
 #[cfg(test)]

@@ -208,6 +208,7 @@ impl Operator {
             "driver",
             credentials::keep_driver(release, &cluster, &driver_secret, pools).await,
         );
+        report.check("metrics", credentials::keep_scraper(release, &cluster).await);
         Ok(())
     }
 

@@ -263,9 +263,8 @@ async fn connect(call: &Call) -> Result<Reply> {
         .as_ref()
         .map(|wanted| wanted.iter().any(|right| right == "Write"));
     match (volumes::split(&connection.volume), may_write) {
-        ((volume, None), None | Some(true)) => client.attach_host(volume, &connection.host).await?,
-        ((volume, Some(snapshot)), None | Some(false)) => {
-            client.attach_snapshot(volume, snapshot, &connection.host).await?
+        ((_, None), None | Some(true)) | ((_, Some(_)), None | Some(false)) => {
+            client.attach_host(&connection.volume, &connection.host).await?
         }
         _ => {
             return Err(Failure::bad_request(

@@ -463,7 +463,7 @@ impl grpc::metadata_server::Metadata for ClientService {
                 };
                 let answer = self
                     .shared
-                    .read(|state| rights::redact(state, &origin.access, answer));
+                    .read(|state| rights::redact(state, &origin.access, query, answer));
                 grpc::query_reply::Result::Answer(envelope::seal(Kind::QUERY, &answer))
             }
             Err(redirected) => grpc::query_reply::Result::Redirect(self.redirect(redirected, hearsay)),

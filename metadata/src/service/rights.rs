@@ -58,11 +58,19 @@ pub(super) fn check_proposal(
 /// Applies [`ClusterMap::admit`](weft_state::ClusterMap::admit) to the command of a credential.
 pub(super) fn admit(state: &ClusterState, access: &Access, proposed: Proposed) -> Result<Proposed, Refusal> {
     match (proposed, access.role()) {
-        (Proposed::Command(command), Some(role)) => {
+        (Proposed::Command(mut command), Some(role)) => {
+            command.set_operator(operator_name(access));
             Ok(Proposed::Command(Box::new(state.map.admit(role, *command)?)))
         }
         (proposed, _) => Ok(proposed),
     }
+}
+
+/// Returns the name of the caller's credential, if the caller is a volume operator.
+fn operator_name(access: &Access) -> Option<&str> {
+    access
+        .credential_name()
+        .filter(|_| matches!(access.role(), Some(Role::VolumeOperator(_))))
 }
 
 /// Returns the name of a proposal's variant, without its contents.
@@ -91,11 +99,11 @@ pub(super) fn check_query(state: &ClusterState, access: &Access, query: Query) -
             |peer| !matches!(peer.role(), Some(Role::VolumeOperator(_))),
             "read events or bands",
         ),
-        Query::HostSecrets => (
+        Query::HostSecrets | Query::SecretsSince(_) => (
             |peer| peer.node().is_some() || is_administrator(peer),
             "read secrets",
         ),
-        Query::AdapterSecrets(volume) => {
+        Query::VolumeSecrets(volume) => {
             let pool = state.map.volumes.get(&volume).map(|volume| volume.pool);
             let may = |peer: &Peer| match peer.role() {
                 Some(Role::VolumeOperator(pools)) => pool.is_some_and(|pool| pools.contains(&pool)),
@@ -110,9 +118,12 @@ pub(super) fn check_query(state: &ClusterState, access: &Access, query: Query) -
     access.require(may, what)
 }
 
-/// Removes from `answer` what the holder of a credential may not see.
-pub(super) fn redact(state: &ClusterState, access: &Access, answer: Answer) -> Answer {
+/// Removes from the answer to `query` what the holder of a credential may not see.
+pub(super) fn redact(state: &ClusterState, access: &Access, query: Query, answer: Answer) -> Answer {
     let Some(role) = access.role() else { return answer };
+    if let Query::VolumeSecrets(volume) = query {
+        return Answer::HostSecrets(state.secrets_of_hosts(volume, operator_name(access)));
+    }
     match (answer, role) {
         (Answer::Map(map), _) => Answer::Map(Box::new(match access.replicated() {
             Some(granted) => map.as_seen_by_second_site(granted),

@@ -3,6 +3,7 @@
 //! A key that was loaded once stays until the agent exits, so a key service that is down stops no failover.
 
 use std::io::{Read as _, Seek as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use rustix::fs::{MemfdFlags, memfd_create};
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal, getegid, kill_process_group};
 use weft_common::config::EncryptionConfig;
 use weft_encryption::{ClusterKey, KEY_TEXT_BYTES_MAX};
 
@@ -81,6 +82,28 @@ impl ClusterKeys {
             .stored
             .as_ref()
             .is_some_and(|stored| stored.iter().all(|other| other != id))
+    }
+
+    /// Fails if other users can read the file of keys. The agent's own group may. It blocks.
+    pub(crate) fn check_private(&self) -> anyhow::Result<()> {
+        let Some(file) = &self.config.key_file else {
+            return Ok(());
+        };
+        // A file that is gone shows nobody anything, and its keys are still in memory.
+        if let Ok(found) = file.metadata() {
+            let others = if found.gid() == getegid().as_raw() {
+                0o004
+            } else {
+                0o044
+            };
+            ensure!(
+                found.mode() & others == 0,
+                "other users can read encryption.key_file, whose mode is {:04o}; run `chmod 600 {}` on that server",
+                found.mode() & 0o777,
+                weft_state::names::shell_word(&file.to_string_lossy())
+            );
+        }
+        Ok(())
     }
 
     fn reload_after(self: &Arc<Self>, pause: Duration) {

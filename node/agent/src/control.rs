@@ -87,6 +87,7 @@ pub(crate) enum ExitReason {
 pub(crate) fn run(config: Config, config_file: &Path, exit_with_stdin: bool) -> anyhow::Result<ExitReason> {
     raise_file_limit();
     weft_common::resident::lock_code();
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let data_dir = DataDir::open(&config.data_dir)?;
     // Single-threaded: disk I/O runs on blocking threads, and a second worker would spend more time on waking the first
     // worker than on work.
@@ -210,7 +211,7 @@ impl ControlPlane {
         let discovery_listener = listen("discovery_listen", config.discovery_listen)?;
         config.check_rdma()?;
         let security = Identity::default();
-        crate::metrics::serve(config.metrics_listen, config.metrics_security, &security)?;
+        crate::metrics::serve(&config, &security)?;
         management::serve(&config, &security)?;
         let repositories = config
             .api
@@ -222,6 +223,7 @@ impl ControlPlane {
             data_dir.join(persisted_guests::FILE),
             repositories.collect(),
             config.peers.iter().map(|peer| peer.name.clone()).collect(),
+            config.metrics_listen,
         );
         let examiner = examiner::Examiner::new(
             config.clone(),
@@ -560,6 +562,7 @@ impl ControlPlane {
             issuer: self.issuer.subscribe(),
             data: self.data.clone(),
             inspector: self.inspector.clone(),
+            http_addresses: certificates::http_addresses(&self.config),
         };
         supervisor::spawn("certificate-renewal", certificates.run());
         runners::start(

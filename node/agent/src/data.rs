@@ -8,6 +8,7 @@ pub(crate) mod cache_drive;
 pub(crate) mod env;
 pub(crate) mod guests;
 mod host_authentication;
+mod host_roster;
 mod host_tls;
 mod map_follower;
 pub(super) mod metadata;
@@ -143,6 +144,7 @@ pub(crate) struct DataPlane {
     guests: Rc<Guests>,
     sampler: Sampler,
     data_dir: PathBuf,
+    pub(crate) roster: Arc<host_roster::Roster>,
 }
 
 impl DataPlane {
@@ -175,6 +177,11 @@ impl DataPlane {
             cluster_keys,
         } = options;
         let secrets = secrets::SecretCache::start(client.clone(), map.clone());
+        let roster = Arc::clone(&secrets.roster);
+        supervisor::spawn_local(
+            "host-reporter",
+            Arc::clone(&roster).report(client.clone(), map.clone()),
+        );
         let network = Network::new(node, network, rdma, security.clone(), map.clone());
         supervisor::spawn_local(
             "endpoint-publisher",
@@ -297,6 +304,7 @@ impl DataPlane {
             drives,
             guests,
             data_dir,
+            roster,
         }))
     }
 

@@ -3,15 +3,15 @@
 mod access;
 mod health;
 
-use std::net::{SocketAddr, TcpListener};
-use std::sync::OnceLock;
+use std::net::TcpListener;
+use std::sync::{Arc, OnceLock};
 
 use anyhow::Context as _;
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;
-use weft_common::config::MetricsSecurity;
-use weft_common::listener::{BoundedListener, Limits};
+use weft_common::config::Config;
+use weft_common::listener::{BoundedListener, Limits, http};
 use weft_common::metrics::{Recorder, describe};
 use weft_common::supervisor;
 use weft_proto::metric::Metric;
@@ -99,11 +99,8 @@ pub fn list() -> Vec<Metric> {
 ///
 /// # Errors
 /// The address is not free.
-pub(crate) fn serve(
-    listen: SocketAddr,
-    security: MetricsSecurity,
-    identity: &Identity,
-) -> anyhow::Result<()> {
+pub(crate) fn serve(config: &Config, identity: &Identity) -> anyhow::Result<()> {
+    let listen = config.metrics_listen;
     let listener = TcpListener::bind(listen)
         .and_then(|listener| {
             listener.set_nonblocking(true)?;
@@ -120,19 +117,16 @@ pub(crate) fn serve(
         let text = tokio::task::spawn_blocking(|| render(recorder)).await;
         text.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
     };
-    let mut routes = Router::new().fallback(scrape);
-    if security == MetricsSecurity::Credential {
-        routes = access::require_credential(routes, identity.clone());
-    }
-    let routes = routes.route("/health", get("OK"));
+    let client = weft_client::Client::new([config.control_address()])?;
+    let port = access::Port {
+        security: config.metrics_security,
+        identity: identity.clone(),
+        tokens: Arc::new(weft_api::Authenticator::new(identity.clone(), client)),
+    };
+    let routes = port
+        .guard(Router::new().fallback(scrape))
+        .route("/health", get("OK"));
     let listener = BoundedListener::new(vec![listener], Limits::METRICS);
-    if security == MetricsSecurity::None {
-        supervisor::spawn("metrics-listener", axum::serve(listener, routes).into_future());
-    } else {
-        supervisor::spawn(
-            "metrics-listener",
-            weft_common::listener::http::serve(listener, access::Port(identity.clone()), routes),
-        );
-    }
+    supervisor::spawn("metrics-listener", http::serve(listener, port, routes));
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 
 use super::adapter::AdapterArgs;
-use super::attach::{HostCommand, VmCommand};
+use super::attach::VmCommand;
 use super::backup::BackupCommand;
 use super::bench::{BenchArgs, BenchMapArgs};
 use super::config::ConfigCommand;
@@ -16,6 +16,7 @@ use super::csi::CsiArgs;
 use super::drive::DriveCommand;
 use super::events::EventsArgs;
 use super::exit::Exit;
+use super::host::HostCommand;
 use super::key::KeyCommand;
 use super::kubernetes::KubernetesCommand;
 use super::metrics::MetricsCommand;
@@ -234,7 +235,7 @@ pub(crate) enum Command {
     /// Restore lost or outdated metadata from the drives. The command uses the agents in --cluster, and finds the other agents if their
     /// addresses have not changed. The command prints its findings and asks before changing anything.
     Recover(RecoverArgs),
-    /// Describe the Prometheus metrics.
+    /// Describe the Prometheus metrics, and how to scrape them.
     #[command(subcommand)]
     Metrics(MetricsCommand),
     /// Print the OpenAPI document of the REST API.

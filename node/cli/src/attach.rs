@@ -6,16 +6,19 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use weft_client::qemu::{self, Drive};
-use weft_client::{Detachment, GuestSpec, HostAttachment, Reference, libvirt, parse};
+use weft_client::{
+    Authentication, Detachment, GuestSpec, HostAttachment, HostSpec, ProofKind, Reference, libvirt, parse,
+};
 use weft_proto::fabrics::TransportType;
 use weft_proto::nqn;
+use weft_state::hosts::Network;
 use weft_state::names::shell_word;
-use weft_state::secrets::{Holder, SecretSet};
+use weft_state::secrets::Holder;
 
 use super::adapter::{CONTROL_SOCKET, socket_of};
 use super::exit::Exit;
+use super::host::ProofArgs;
 use super::output::Output;
-use super::secret::HostSecretCommand;
 use super::values::{TRANSPORTS, one_of, parse_address};
 use super::{Failure, Result, Session};
 
@@ -116,6 +119,8 @@ pub(crate) struct AttachArgs {
     /// The transport of the commands for a host, or of an adapter's paths. RDMA is not encrypted. Default: tcp.
     #[arg(long, value_parser = one_of(TRANSPORTS))]
     pub(crate) transport: Option<TransportType>,
+    #[command(flatten)]
+    pub(crate) proof: ProofArgs,
     /// Map the NVMe doorbells into the guest, which saves guests other than Linux a VM exit for each command. The agent
     /// or adapter polls the doorbells instead, which occupies one CPU core while the guest runs.
     #[arg(long, requires = "vfio_user", conflicts_with = "vhost_user", group = "guest")]
@@ -132,16 +137,6 @@ pub(crate) struct AttachArgs {
     pub(crate) no_tls: bool,
 }
 
-/// `weft host …`
-#[derive(Debug, Subcommand)]
-pub(crate) enum HostCommand {
-    /// List host NQNs and the volumes that each may use.
-    List,
-    /// Manage the secrets with which hosts authenticate.
-    #[command(subcommand)]
-    Secret(HostSecretCommand),
-}
-
 /// Separates QEMU options, so that they can be pasted into a shell.
 const LINE_CONTINUATION: &str = " \\\n";
 
@@ -150,6 +145,11 @@ impl Session {
         let name = &args.attachment.name;
         if args.attachment.host.is_none() && name.contains('@') {
             let message = "a guest cannot use a snapshot; attach a clone of it, from `weft volume clone`";
+            return Err(Failure::Error(Exit::Usage, message.to_owned()));
+        }
+        let authentication = args.proof.chosen()?;
+        if args.attachment.host.is_none() && authentication != Authentication::Secret {
+            let message = "--from and --no-authentication are for a --host; a guest needs neither";
             return Err(Failure::Error(Exit::Usage, message.to_owned()));
         }
         if let Some((protocol, socket)) = socket_of(&args.attachment) {
@@ -163,21 +163,21 @@ impl Session {
                 self.client
                     .check_transport(reference.volume, &host, transport)
                     .await?;
-                let attached = match reference {
-                    Reference {
-                        volume,
-                        snapshot: Some(snapshot),
-                    } => self.client.attach_snapshot(volume, snapshot, &host).await?,
-                    _ => self.client.attach_host(name, &host).await?,
+                let spec = HostSpec {
+                    authentication,
+                    ..HostSpec::from(&host)
                 };
-                let attached = attached.over(transport);
-                let secrets = self.secrets_to_print(&attached).await;
+                let attached = self.client.attach_host(name, spec.clone()).await?.over(transport);
                 self.output.one(&attached, |attached| {
+                    // With a secret, the whole output can be piped into the host's shell.
+                    let comment = if attached.secrets.is_empty() { "" } else { "# " };
                     format!(
-                        "volume {name} attached to {host}; run on that host, as root:\n{}\n",
-                        attached.commands(&secrets).join("\n")
+                        "{comment}volume {name} attached to {}; run on that host, as root:\n{}\n",
+                        attached.host,
+                        attached.commands_with(&attached.revealed).join("\n")
                     )
                 });
+                self.explain_proof(&attached, &spec.authentication).await?;
             }
             (None, Some(_)) if args.transport.is_some() => {
                 let message =
@@ -204,26 +204,59 @@ impl Session {
         Ok(())
     }
 
-    /// Returns the secrets for the commands of a text result. A caller who may not read them gets variables instead.
-    async fn secrets_to_print(&self, attached: &HostAttachment) -> SecretSet {
-        if self.output.json || attached.secrets.is_empty() {
-            return SecretSet::new();
-        }
-        let host = &attached.host;
-        match self.client.reveal_secrets(&Holder::Host(host.clone())).await {
-            Ok(revealed) => {
-                super::secret::warn(&revealed.summary);
-                revealed.secrets
+    /// Says where the proof of an attached host is not what was `wanted`, or needs something more.
+    async fn explain_proof(&self, attached: &HostAttachment, wanted: &Authentication) -> Result<()> {
+        let HostAttachment { host, proof, .. } = attached;
+        let word = shell_word(&host.to_string());
+        let is_bound = |wanted: &Network| proof.from.iter().any(|bound| bound.covers(*wanted));
+        let is_as_wanted = match wanted {
+            Authentication::Secret | Authentication::Unchanged => proof.proof != ProofKind::None,
+            Authentication::From(networks) => {
+                proof.proof == ProofKind::Address && networks.iter().all(is_bound)
             }
-            Err(error) => {
-                let reason = error.message();
-                let host = shell_word(&host.to_string());
+            Authentication::Declined => proof.proof == ProofKind::None,
+        };
+        if !attached.secrets.is_empty() {
+            super::secret::warn(&self.client.secret_summary(&Holder::Host(host.clone())).await?);
+            if attached.revealed.is_empty() {
                 eprintln!(
-                    "note: cannot read the secrets ({reason}); set the variables from `weft host secret show {host}`"
+                    "note: cannot read the secrets; set the variables from `weft host secret show {word}`"
                 );
-                SecretSet::new()
+            } else if is_as_wanted && !self.output.json {
+                eprintln!(
+                    "note: for a kernel without NVMe authentication, such as Debian 12's, repeat this with --from ADDRESS"
+                );
             }
         }
+        if is_as_wanted {
+            return Ok(());
+        }
+        let map = self.client.map().await?;
+        let warning = match wanted {
+            Authentication::From(_) if map.security.is_open() => {
+                "--from has no effect in an open cluster; run `weft security enable`".to_owned()
+            }
+            _ if map.security.is_open()
+                || map.host_record(host).is_declined && *wanted == Authentication::Secret =>
+            {
+                return Ok(());
+            }
+            _ if !map.issues_proofs() && proof.proof == ProofKind::None => {
+                format!(
+                    "any machine can claim this host's name until `weft upgrade finish` and `weft host secure {word}`"
+                )
+            }
+            _ if proof.proof == ProofKind::None => {
+                format!(
+                    "this host is in use without a proof, so any machine can claim its name; see `weft host secure --help`, and run `weft host secure {word}`"
+                )
+            }
+            _ => format!(
+                "the host keeps its proof ({proof}), which covers all its volumes; `weft host secure` changes that"
+            ),
+        };
+        eprintln!("weft: warning: {warning}");
+        Ok(())
     }
 
     pub(super) async fn detach(&self, args: AttachmentArgs) -> Result<()> {
@@ -253,17 +286,6 @@ impl Session {
             (None, None) => unreachable!("clap requires a host or a socket"),
         };
         self.output.one(&detached, detachment_text);
-        Ok(())
-    }
-
-    pub(super) async fn host(&self, command: HostCommand) -> Result<()> {
-        if let HostCommand::Secret(command) = command {
-            return self.host_secret(command).await;
-        }
-        self.output
-            .rows(&["HOST", "VOLUMES"], &self.client.hosts().await?, |access| {
-                vec![access.host.to_string(), access.volumes.join(",")]
-            });
         Ok(())
     }
 

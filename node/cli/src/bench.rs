@@ -101,11 +101,18 @@ impl Session {
         let info = self.client.volume(name).await?.info;
         check_unused(name, args.overwrite, info.allowed_hosts.len())?;
         // Nobody can guess it, should this process be killed before it has detached the host.
-        let host = format!("nqn.2026-11.io.weft:bench:{:032x}", rand::random::<u128>());
-        let host = parse::nqn(&host).map_err(anyhow::Error::msg)?;
+        let plain = parse::nqn("nqn.2026-11.io.weft:bench").map_err(anyhow::Error::msg)?;
+        let mut host = plain
+            .with_key(&rand::random::<[u8; 32]>(), "")
+            .map_err(anyhow::Error::from)?;
+        if !self.client.map().await?.supports(weft_state::Feature::HostProofs) {
+            host = parse::nqn(&format!("{plain}:{:032x}", rand::random::<u128>()))
+                .map_err(anyhow::Error::msg)?;
+        }
         let mut signals = weft_common::signals::Signals::listen()?;
         let attached = self.client.attach_host(name, &host).await?;
         let bench = VolumeBench {
+            keys: weft_common::secrets::chap_keys(&attached.revealed),
             subnqn: attached.subnqn,
             host: host.clone(),
             addresses: attached.addresses,
@@ -131,7 +138,7 @@ impl Session {
             result = bench.run(finished) => result,
             signal = signals.next() => Err(anyhow!("interrupted by {signal}")),
         };
-        let detached = self.client.detach_host(name, &host).await;
+        let detached = self.client.detach_host(name, &host.public()).await;
         result?;
         detached?;
         let report = json!({ "volume": name, "size_bytes": info.size_bytes, "logical_bytes": info.logical_bytes, "rows": rows });

@@ -39,6 +39,10 @@ pub(crate) struct CsiArgs {
     /// This node's name in Kubernetes, which becomes part of its host NQN. Default: the host name.
     #[arg(long, value_name = "NAME")]
     pub(crate) node_name: Option<String>,
+    /// For a node whose kernel has no NVMe authentication: the addresses or networks from which the agents see it connect, separated
+    /// by commas. Default: the addresses of this machine.
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
+    pub(crate) from: Vec<weft_state::hosts::Network>,
     /// The name that StorageClasses give as their provisioner.
     #[arg(long, value_name = "NAME", default_value = "csi.weft.io")]
     pub(crate) driver_name: String,
@@ -114,6 +118,7 @@ impl Session {
         let driver = Driver {
             name: args.driver_name,
             transport: args.transport,
+            node_addresses: args.from,
             version: weft_common::version().to_owned(),
             controller: (args.services != Services::Node).then(|| self.client.clone()),
             node: host.map(|host| (args.node_name.unwrap_or_else(host_name), host)),

@@ -23,6 +23,7 @@ mod exit;
 mod filter;
 mod health;
 mod help;
+mod host;
 mod invocation;
 mod key;
 mod kubernetes;
@@ -65,7 +66,6 @@ use args::{Cli, Command};
 pub use bench::{BenchArgs, BenchMapArgs, BenchStage};
 pub use exit::Exit;
 pub use invocation::{ClientCommand, Invocation};
-use metrics::MetricsCommand;
 use output::Output;
 pub use output::print_all;
 
@@ -227,10 +227,7 @@ impl Session {
             Command::Host(command) => self.host(command).await,
             Command::Vm(command) => self.vm(command),
             Command::Upgrade(command) => self.upgrade(command).await,
-            Command::Metrics(MetricsCommand::List) => {
-                self.list_metrics();
-                Ok(())
-            }
+            Command::Metrics(command) => self.metrics(command).await,
             Command::Bench(args) => self.bench_volume(args).await,
             Command::Agent { .. }
             | Command::Recover(_)

@@ -1,15 +1,37 @@
 //! `weft metrics`.
 
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context as _;
 use clap::Subcommand;
+use serde_json::json;
+use weft_client::parse::duration;
+use weft_client::{RoleSpec, ScrapeAuthority};
 use weft_proto::metric::Metric;
 
-use super::Session;
+use super::exit::Exit;
+use super::{Failure, Result, Session};
 
 /// `weft metrics …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum MetricsCommand {
     /// List every metric that an agent exports, with its type, unit, labels and meaning.
     List,
+    /// Print a job for the `scrape_configs` of Prometheus. In a secure cluster the job has the token of a new read-only
+    /// credential, and the command writes the authority's certificate to a file.
+    ScrapeJob {
+        /// The name of the new credential.
+        #[arg(long, default_value = "prometheus")]
+        name: String,
+        /// How long the token stays valid without being used, from 3s to 3650d.
+        #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = duration)]
+        lifetime: Duration,
+        /// The file for the authority's certificate. Prometheus looks for a relative path beside its configuration.
+        #[arg(long, value_name = "FILE", default_value = "weft-ca.pem")]
+        ca_file: PathBuf,
+    },
 }
 
 /// The metrics of the agent's process itself, without those of the crates that it runs.
@@ -34,7 +56,59 @@ pub fn list() -> Vec<Metric> {
 }
 
 impl Session {
-    pub(super) fn list_metrics(&self) {
+    pub(super) async fn metrics(&self, command: MetricsCommand) -> Result<()> {
+        match command {
+            MetricsCommand::List => self.list_metrics(),
+            MetricsCommand::ScrapeJob {
+                name,
+                lifetime,
+                ca_file,
+            } => self.print_scrape_job(&name, lifetime, &ca_file).await?,
+        }
+        Ok(())
+    }
+
+    async fn print_scrape_job(&self, name: &str, lifetime: Duration, ca_file: &Path) -> Result<()> {
+        let client = &self.client;
+        let map = client.map().await?;
+        let targets = client.scrape_targets(&map).await?;
+        let mut credential = None;
+        if !map.security.is_open() {
+            weft_client::validate::name("credential name", name)?;
+            if client.credentials().await?.iter().any(|other| other.name == name) {
+                let message = format!(
+                    "the credential {name} exists, and its token cannot be shown again; choose another --name, or run \
+                     `weft credential revoke {name}` first"
+                );
+                return Err(Failure::Error(Exit::Refused, message));
+            }
+            // First, so that a failure leaves no credential whose token nobody has.
+            store_authority(ca_file, &client.authority_certificate().await?)?;
+            credential = Some(
+                client
+                    .create_credential(name, &RoleSpec::ReadOnly, lifetime, true)
+                    .await?
+                    .1,
+            );
+        }
+        let shown = ca_file.to_string_lossy();
+        let job = targets.job(
+            credential
+                .as_ref()
+                .map(|own| (own, ScrapeAuthority::File(&shown))),
+        );
+        targets.doubts.iter().for_each(|doubt| eprintln!("weft: {doubt}"));
+        let result = json!({
+            "job": job,
+            "targets": targets.addresses,
+            "token": credential.as_ref().map(|own| own.key().to_token()),
+            "ca_file": credential.as_ref().map(|_| &shown),
+        });
+        self.output.one(&result, |_| job.clone());
+        Ok(())
+    }
+
+    fn list_metrics(&self) {
         let rows = list();
         self.output
             .rows(&["NAME", "KIND", "UNIT", "LABELS", "MEANING"], &rows, |metric| {
@@ -47,6 +121,26 @@ impl Session {
                 ]
             });
     }
+}
+
+/// Adds a certificate to a file. What the file has stays, because another job may depend on it.
+fn store_authority(file: &Path, certificate: &str) -> anyhow::Result<()> {
+    let context = || format!("--ca-file {}", file.display());
+    let mut text = String::new();
+    if file.exists() {
+        text = fs::read_to_string(file).with_context(context)?;
+        let is_bundle =
+            text.is_empty() || text.starts_with("-----BEGIN CERTIFICATE-----") && text.ends_with('\n');
+        anyhow::ensure!(
+            is_bundle,
+            "{} has other things than certificates; name another file",
+            context()
+        );
+    }
+    if !text.contains(certificate) {
+        fs::write(file, text + certificate).with_context(context)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

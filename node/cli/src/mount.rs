@@ -1,9 +1,11 @@
 //! `weft volume mount`, and the code that it shares with `unmount`, `map` and `unmap`.
 
 mod helper;
+mod identity;
 mod map;
 mod persistent;
 mod secret_file;
+mod secure;
 mod unit;
 mod unmount;
 
@@ -14,8 +16,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
 use serde_json::json;
-use sha2::{Digest as _, Sha256};
-use weft_client::{HostAttachment, parse};
+use weft_client::{HostAttachment, HostSpec};
 use weft_host::format::{self, Finding};
 use weft_host::links::Link;
 use weft_host::superblock::BLOCK_BYTES;
@@ -23,9 +24,10 @@ use weft_host::{Host, Method, Target, check, filesystem, mounts};
 use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
 use weft_state::Feature;
-use weft_state::secrets::{Holder, Kind, SecretSet};
+use weft_state::secrets::Kind;
 
 pub(crate) use self::helper::MountHelperCommand;
+use self::identity::plain_nqn;
 pub(crate) use self::map::{MapArgs, UnmapArgs};
 use self::persistent::Saved;
 use self::unit::Unit;
@@ -121,17 +123,6 @@ pub(super) fn host_name() -> String {
         .unwrap_or_default()
         .trim()
         .to_owned()
-}
-
-/// Returns this machine's host NQN for mounts and mappings. A hash of the machine ID distinguishes two machines with the same name. A
-/// persistent mount keeps its NQN when the machine is renamed.
-fn own_nqn(saved: Option<&Target>) -> anyhow::Result<Nqn> {
-    if let Some(saved) = saved {
-        return Ok(saved.host.clone());
-    }
-    let id = Sha256::digest([b"weft", &*std::fs::read("/etc/machine-id").unwrap_or_default()].concat());
-    let id = u32::from_be_bytes([id[0], id[1], id[2], id[3]]);
-    parse::nqn(&format!("nqn.2026-11.io.weft:host:{}:{id:08x}", host_name())).map_err(anyhow::Error::msg)
 }
 
 fn is_mounted_at(host: &Host, volume: &str, directory: &Path) -> bool {
@@ -281,15 +272,23 @@ impl Session {
         let host = args.connection.host()?;
         let name = &args.name;
         let directory = &args.directory;
-        let nqn = own_nqn(saved.as_ref().map(|saved| &saved.target))?;
+        let plain = plain_nqn(saved.as_ref().map(|saved| &saved.target))?;
         let former = host
             .transport(local)
             .or(saved.as_ref().map(|saved| saved.target.transport));
         let transport = args.transport.or(former).unwrap_or_default();
+        let map = self.client.map().await?;
+        let spec = HostSpec {
+            is_sole: true,
+            ..self
+                .host_spec(&map, &host, Some(local), &plain, transport)
+                .await?
+        };
+        let nqn = spec.host.public();
         self.client.check_transport(name, &nqn, transport).await?;
-        let attached = self.client.attach_sole_host(name, &nqn).await?;
+        let attached = self.client.attach_host(name, spec.clone()).await?;
         let mounted = self
-            .connect_and_mount(&host, local, attached, transport, &args)
+            .connect_and_mount(&host, local, target(attached, &spec.host, transport), &args)
             .await;
         // If an earlier mount still exists, the disconnect fails, and this host keeps its access to the volume.
         if mounted.is_err() && host.disconnect(local).is_ok() && saved.is_none() {
@@ -334,6 +333,7 @@ impl Session {
         });
         helper::spawn_repairer(&host, local, &args.connection, false)?;
         stored.context("the volume is mounted, but may not be after a reboot")?;
+        self.detach_own(&info.subnqn, &plain, Some(&nqn)).await?;
 
         let result = json!({
             "volume": name, "host": nqn, "device": device, "filesystem": kind,
@@ -357,11 +357,10 @@ impl Session {
         &self,
         host: &Host,
         local: &str,
-        attached: HostAttachment,
-        transport: TransportType,
+        target: anyhow::Result<(Target, Option<String>)>,
         args: &MountArgs,
     ) -> Result<Mounted> {
-        let (target, tls_key) = self.target(attached.over(transport), transport).await?;
+        let (target, tls_key) = target?;
         let device = connect(host, local, &target, tls_key.as_deref())?;
         let kind = self.find_or_create_filesystem(&device, args).await?;
         mount_if_needed(host, local, &device, &kind, &args.directory, &args.options)?;
@@ -429,36 +428,31 @@ impl Session {
             Ok(format::scan_for_data(device)?)
         }
     }
+}
 
-    /// Returns the connection settings for `attached`, with the host's secrets, and the host's TLS key.
-    async fn target(
-        &self,
-        attached: HostAttachment,
-        transport: TransportType,
-    ) -> Result<(Target, Option<String>)> {
-        let secrets = if attached.secrets.is_empty() {
-            SecretSet::new()
-        } else {
-            match self
-                .client
-                .reveal_secrets(&Holder::Host(attached.host.clone()))
-                .await
-            {
-                Err(denial) if denial.is_denial() => secret_file::read(&attached.host)?,
-                revealed => revealed?.secrets,
-            }
-        };
-        let secret = |kind| secrets.get(&kind).map(|secret| secret.expose().to_owned());
-        let target = Target {
-            subnqn: attached.subnqn,
-            host: attached.host,
-            addresses: attached.addresses,
-            transport,
-            dhchap_secret: secret(Kind::Host),
-            dhchap_ctrl_secret: secret(Kind::Controller),
-            io_queues: None,
-            is_read_only: false,
-        };
-        Ok((target, secret(Kind::TlsPsk)))
-    }
+/// Returns the connection settings for `attached`, with the host's secrets, and the host's TLS key. `own` is the name with
+/// which the host connects.
+fn target(
+    attached: HostAttachment,
+    own: &Nqn,
+    transport: TransportType,
+) -> anyhow::Result<(Target, Option<String>)> {
+    let attached = attached.over(transport);
+    let secrets = if attached.revealed.is_empty() && !attached.secrets.is_empty() {
+        secret_file::read(&attached.host)?
+    } else {
+        attached.revealed
+    };
+    let secret = |kind| secrets.get(&kind).map(|secret| secret.expose().to_owned());
+    let target = Target {
+        subnqn: attached.subnqn,
+        host: own.clone(),
+        addresses: attached.addresses,
+        transport,
+        dhchap_secret: secret(Kind::Host),
+        dhchap_ctrl_secret: secret(Kind::Controller),
+        io_queues: None,
+        is_read_only: attached.volume.contains('@'),
+    };
+    Ok((target, secret(Kind::TlsPsk)))
 }

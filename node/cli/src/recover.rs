@@ -202,7 +202,8 @@ pub(super) async fn run(
     if let Some(path) = &credential {
         output.note(&format!(
             "\nThe cluster has a new authority. The credential of its administrator is {}; all others have to be \
-             created again.\n",
+             created again, that of Prometheus with `weft metrics scrape-job`. Hosts' secrets are lost: run \
+             `weft host readmit`.\n",
             path.display()
         ));
     }

@@ -31,7 +31,7 @@ pub(crate) enum SecurityCommand {
     },
     /// Replace the certificate authority. Nodes get new certificates at once, and credentials at their next use.
     Rotate,
-    /// Change how long certificates last, and whether hosts need a secret.
+    /// Change how long certificates last, and whether hosts and scrapers need a secret.
     #[command(group(clap::ArgGroup::new("setting").required(true).multiple(true)))]
     Set {
         /// The lifetime of nodes' certificates, from 3s to 3650d. A certificate is renewed after a third of its lifetime.
@@ -40,6 +40,9 @@ pub(crate) enum SecurityCommand {
         /// Refuse hosts that have no secret. All attached hosts must have a secret already.
         #[arg(long, value_name = "SWITCH", value_parser = one_of([("on", true), ("off", false)]), group = "setting")]
         require_host_secrets: Option<bool>,
+        /// Serve metrics to other machines only with a credential, as a new cluster does. See `weft metrics scrape-job`.
+        #[arg(long, value_name = "SWITCH", value_parser = one_of([("on", true), ("off", false)]), group = "setting")]
+        private_metrics: Option<bool>,
         /// Confirm that all programs have the present output of `weft security authority`, so that rotations may drop
         /// older authorities.
         #[arg(long, group = "setting")]
@@ -67,11 +70,13 @@ impl Session {
             SecurityCommand::Set {
                 node_lifetime,
                 require_host_secrets,
+                private_metrics,
                 programs_updated,
             } => {
                 let mut change = SecurityChange::default();
                 change.node_lifetime = node_lifetime;
                 change.require_host_secrets = require_host_secrets;
+                change.private_metrics = private_metrics;
                 change.programs_updated = programs_updated;
                 self.client.change_security(change).await?
             }
@@ -143,12 +148,17 @@ fn status_text(status: &SecurityStatus) -> String {
         or_dash(lifetime)
     );
     text += &format!(
-        "programs   need the certificate of authority {} or later\nhosts      {}\n\n",
+        "programs   need the certificate of authority {} or later\nhosts      {}\nmetrics    {}\n\n",
         or_dash(status.oldest_authority),
         if status.requires_host_secrets {
             "need a secret"
         } else {
-            "need no secret"
+            "may do without a secret"
+        },
+        if status.private_metrics {
+            "need a credential beyond loopback"
+        } else {
+            "need no credential, unless an agent is configured so"
         }
     );
     let rows = status.nodes.iter().map(|node| {

@@ -139,8 +139,10 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MetricsSecurity {
-    /// Plain HTTP, without authentication.
+    /// As `Credential` beyond loopback, if the cluster's metrics are private. Otherwise as `None`.
     #[default]
+    Auto,
+    /// HTTP or HTTPS, without authentication.
     None,
     /// HTTPS with the node's certificate, without authentication of clients.
     Tls,

@@ -183,7 +183,7 @@ pub(crate) async fn record(weft: &Path, directory: &Path, subnet: [u8; 3]) -> an
     // Earlier releases refuse the key in the configuration.
     if Level(subnet[2].into()).supports(Feature::Encryption) {
         let key_file = directory.join(contents::KEY_FILE);
-        fs::write(&key_file, "f1".repeat(32))?;
+        weft_security::files::write_private(&key_file, "f1".repeat(32).as_bytes())?;
         agents.set_key_file(&key_file);
     }
     for _ in 0..NODES {
@@ -197,6 +197,18 @@ pub(crate) async fn record(weft: &Path, directory: &Path, subnet: [u8; 3]) -> an
     let level = client.map().await?.level;
     if level.supports(Feature::Certificates) {
         make_secure(&agents, directory)?;
+    }
+    if level.supports(Feature::HostProofs) {
+        // The recording host keeps what it has, which is an address, when it gets its further volumes.
+        agents.weft_ok(&["volume", "create", "hosts", "--size", "1MiB", "--ec", "2+1"])?;
+        for (host, options) in [
+            (HOSTNQN, &["--from", "127.0.0.0/8"][..]),
+            ("nqn.2026-11.org.example:issued", &[]),
+            ("nqn.2026-11.org.example:declined", &["--no-authentication"]),
+        ] {
+            agents.weft_ok(&[&["volume", "attach", "hosts", "--host", host], options].concat())?;
+        }
+        agents.weft_ok(&["security", "set", "--private-metrics", "on"])?;
     }
     let load = Load {
         random: RefCell::new(SmallRng::seed_from_u64(1)),

@@ -5,7 +5,6 @@ use std::time::Instant;
 use anyhow::{Context as _, ensure};
 use weft_proto::units::Lba;
 
-use super::host::host_nqn;
 use super::{Demo, STEP_TIMEOUT, VOLUME, load};
 
 const SNAPSHOT: &str = "golden";
@@ -24,8 +23,7 @@ impl Demo<'_> {
         self.report.snapshot_ms = started.elapsed().as_secs_f64() * 1e3;
 
         let started = Instant::now();
-        let mut spec = client.clone_spec(VOLUME, SNAPSHOT, CLONE).await?;
-        spec.allowed_hosts.insert(host_nqn());
+        let spec = client.clone_spec(VOLUME, SNAPSHOT, CLONE).await?;
         client
             .clone_volume(VOLUME, SNAPSHOT, &spec)
             .await

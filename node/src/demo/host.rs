@@ -1,11 +1,13 @@
-//! The demo's host: a plain NVMe/TCP host with multipath. It knows addresses of discovery services and a subsystem's
-//! name, and reaches data only through sockets.
+//! The demo's host: a plain NVMe/TCP host with multipath. It knows what `weft volume attach` would print, and
+//! reaches data only through sockets.
 
 use std::rc::Rc;
 
 use anyhow::Context as _;
 use weft_block::Device;
-use weft_initiator::{ConnectOptions, HostIdentity, Multipath, MultipathOptions};
+use weft_client::Client;
+use weft_common::secrets::chap_keys;
+use weft_initiator::{ConnectOptions, HostIdentity, Keyring, Multipath, MultipathOptions};
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
 use weft_state::map::Volume;
@@ -21,7 +23,7 @@ pub(super) const USER_BYTES: &str = "weft_volume_user_bytes_total";
 pub(super) const STRIPES: &str = "weft_volume_stripes_total";
 
 /// The host's name.
-pub(super) fn host_nqn() -> Nqn {
+fn host_nqn() -> Nqn {
     "nqn.2014-08.org.nvmexpress:uuid:f1d0b5b6-5f1e-4b0a-9f0e-0000000de0a0"
         .parse()
         .expect("a well-formed name")
@@ -33,19 +35,23 @@ pub(super) struct Host {
 }
 
 impl Host {
-    /// Discovers all paths of the volume and connects them.
-    pub(super) async fn connect(volume: &Volume, agents: &Agents) -> anyhow::Result<Self> {
+    /// Attaches the volume, and connects all its paths with the secret that the cluster has issued.
+    pub(super) async fn connect(client: &Client, volume: &Volume, agents: &Agents) -> anyhow::Result<Self> {
+        let attached = client
+            .attach_host(&volume.name, &host_nqn())
+            .await
+            .context("attach the host")?;
         let first = agents.list.iter().find(|agent| agent.runs());
         let first = first.context("no agent runs")?;
         let host = HostIdentity {
             hostnqn: host_nqn(),
             hostid: HostId(*b"weft-demo-host-1"),
         };
-        let connect = ConnectOptions::new(first.config.nvme_listen, volume.subnqn.clone(), host);
-        let mut options = MultipathOptions::new(connect, Vec::new(), 1)
-            .discovered(first.config.discovery_listen)
-            .await
-            .context("discover the volume's paths")?;
+        let connect = ConnectOptions {
+            keyring: Some(Keyring::fixed(Vec::from_iter(chap_keys(&attached.revealed)))),
+            ..ConnectOptions::new(first.config.nvme_listen, volume.subnqn.clone(), host)
+        };
+        let mut options = MultipathOptions::new(connect, attached.addresses, 1);
         options.retry_timeout = COMMAND_TIMEOUT;
         let multipath = Multipath::connect(options).await.context("connect the host")?;
         Ok(Self { multipath })

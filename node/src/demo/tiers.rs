@@ -10,7 +10,6 @@ use weft_client::{DriveSource, DriveSpec, PoolTiers, VolumeSpec};
 use weft_proto::media::Media;
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange, MIB};
 
-use super::host::host_nqn;
 use super::{Demo, STEP_TIMEOUT};
 
 const VOLUME: &str = "demo-tiered";
@@ -44,7 +43,6 @@ impl Demo<'_> {
         let client = self.client.clone().with_timeout(STEP_TIMEOUT);
         let mut spec = VolumeSpec::new(VOLUME, BLOCKS * BLOCK_BYTES as u64);
         spec.pool = "bulk".to_owned();
-        spec.allowed_hosts.insert(host_nqn());
         client
             .create_volume(&spec)
             .await

@@ -262,7 +262,37 @@ fn a_cluster_of_level_8_opens() {
             run(agents, "replication promote standby --force --yes")["role"],
             "primary"
         );
+        // Its host has no proof, and its scrapers no token. Both go on working.
+        finish_upgrade(agents);
+        assert_eq!(run(agents, "security status")["private_metrics"], false);
     });
+}
+
+#[test]
+fn a_cluster_of_level_9_opens() {
+    opens_takes_writes_and_restarts(9, |agents| {
+        assert_eq!(proofs(agents), ["address", "none", "secret"]);
+        assert_eq!(run(agents, "security status")["private_metrics"], true);
+    });
+}
+
+/// Returns what the hosts of the volume `hosts` have to prove, in alphabetical order.
+fn proofs(agents: &Agents) -> Vec<String> {
+    let hosts = run(agents, "host list");
+    let hosts = hosts.as_array().unwrap().iter();
+    let of_volume = hosts.filter(|host| host["volumes"].as_array().unwrap().contains(&"hosts".into()));
+    let mut proofs = Vec::from_iter(of_volume.map(|host| host["proof"].as_str().unwrap().to_owned()));
+    proofs.sort();
+    proofs
+}
+
+#[test]
+fn the_drives_of_level_9_are_recovered_with_what_their_hosts_have_to_prove() {
+    let directory = folder();
+    let mut cluster = without_metadata(directory.path(), 9);
+    cluster.agents.weft_ok(&["recover", "--yes"]).unwrap();
+    assert_eq!(proofs(&cluster.agents), ["address", "none", "secret"]);
+    cluster.verify_and_write(1);
 }
 
 #[test]

@@ -29,6 +29,8 @@ pub struct VolumeBench {
     pub subnqn: Nqn,
     /// A host that it allows.
     pub host: Nqn,
+    /// The host's secrets, if it has any.
+    pub keys: Option<weft_auth::Keys>,
     /// Its paths.
     pub addresses: Vec<SocketAddr>,
     /// Whether the loads that write run too. They destroy its contents.
@@ -64,11 +66,15 @@ impl VolumeBench {
             hostnqn: self.host.clone(),
             hostid: HostId(rand::random()),
         };
-        let connect = ConnectOptions::new(
+        let mut connect = ConnectOptions::new(
             *self.addresses.first().context("no node presents the volume")?,
             self.subnqn.clone(),
             host,
         );
+        connect.keyring = self
+            .keys
+            .clone()
+            .map(|keys| weft_initiator::Keyring::fixed(vec![keys]));
         join_all(
             self.addresses
                 .iter()

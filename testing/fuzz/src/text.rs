@@ -1,9 +1,10 @@
-//! Text that an operator types: sizes, rates, durations, names, NQNs, labels, selectors and filters.
+//! Text that an operator types: sizes, rates, durations, names, NQNs, networks, labels, selectors and filters.
 
 use weft_proto::filter::FilterSpec;
 use weft_proto::id::ClusterId;
 use weft_proto::nqn::{Nqn, is_unprintable};
 use weft_proto::units::MIB;
+use weft_state::hosts::Network;
 use weft_state::labels::{Selector, parse_label};
 use weft_state::names::NAME_BYTES_MAX;
 
@@ -31,6 +32,8 @@ pub fn run(data: &[u8]) {
         parse::volume_geometry(&text)
             .map(|code| assert_eq!(parse::volume_geometry(&code.to_string()), Ok(code))),
         parse::nqn(&text).map(|nqn| assert_eq!(parse::nqn(&nqn.to_string()), Ok(nqn))),
+        text.parse::<Network>()
+            .map(|network| assert_eq!(network.to_string().parse(), Ok(network))),
         text.parse::<Selector>()
             .map(|selector| assert_eq!(selector.to_string().parse(), Ok(selector))),
         text.parse::<FilterSpec>()
@@ -48,6 +51,8 @@ pub fn run(data: &[u8]) {
         assert_eq!(std::path::Path::new(name).file_name(), Some(name.as_ref()));
     }
     if let Ok(stored) = text.parse::<Nqn>() {
+        assert_eq!(stored.public().public(), stored.public());
+        assert!(stored.as_str().starts_with(stored.plain().as_str()));
         let shown = stored.to_string();
         assert!(
             !shown.contains(is_unprintable) && shown.trim() == shown,
@@ -78,6 +83,9 @@ pub fn seeds() -> Vec<Vec<u8>> {
         "1h 30m",
         "1.5d",
         "vm_1",
+        "10.0.0.0/24",
+        "fd00::1",
+        &format!("nqn.2026-11.io.weft:csi:n1:key-{:032}:at-10.0.0.1", 0),
         "app=db, tier!=gold,!old",
         "heatmap:region-mib=4,a=b",
         &format!("{:064}  weft.deb\n", 0),

@@ -291,8 +291,14 @@ impl Sites {
 
     pub(super) fn check_closed_to_hosts(&self, site: usize) -> anyhow::Result<()> {
         for volume in VOLUMES {
-            let output =
-                self.agents[site].weft(&["volume", "attach", volume, "--host", host_nqn(0).as_str()])?;
+            let output = self.agents[site].weft(&[
+                "volume",
+                "attach",
+                volume,
+                "--host",
+                host_nqn(0).as_str(),
+                "--no-authentication",
+            ])?;
             ensure!(!output.status.success(), "both sites let a host use {volume}");
         }
         Ok(())

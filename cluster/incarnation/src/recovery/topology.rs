@@ -408,6 +408,7 @@ fn blank_catalog(env: &dyn Env, survey: &Survey) -> Catalog {
         policy: Policy::default(),
         is_secure: false,
         requires_host_secrets: false,
+        omits_hosts: false,
         selections: BTreeMap::new(),
         constants: Constants::INITIAL,
         volumes: BTreeSet::new(),

@@ -119,12 +119,14 @@ impl NodeView {
             drives: entries(keys(&deltas, |delta| &delta.drives), &map.drives),
             volumes: entries(&volumes, &map.volumes),
             secrets: entries(keys(&deltas, |delta| &delta.secrets), &map.secrets),
+            hosts: entries(keys(&deltas, |delta| &delta.hosts), &map.hosts),
             adapters: entries(keys(&deltas, |delta| &delta.adapters), &map.adapters),
         };
         let entries = delta.nodes.len()
             + delta.incarnations.len()
             + delta.drives.len()
             + delta.secrets.len()
+            + delta.hosts.len()
             + delta.adapters.len();
         let former_head = ClusterMap {
             version: map.version,

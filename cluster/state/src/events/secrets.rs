@@ -4,14 +4,27 @@ use std::collections::BTreeSet;
 
 use super::Draft;
 use crate::ClusterMap;
+use crate::hosts::network;
 use crate::secrets::{Kinds, SecretStatus, list};
 
 pub(super) fn between(before: &ClusterMap, after: &ClusterMap) -> Vec<Draft> {
     let holders: BTreeSet<_> = before.secrets.keys().chain(after.secrets.keys()).collect();
     let mut drafts = Vec::new();
+    for (host, new) in &after.hosts {
+        let old = before.hosts.get(host);
+        let mut add =
+            |kind, predicate: &str| drafts.push(Draft::new(kind, "host", &host.to_string(), predicate));
+        if !new.from.is_empty() && old.is_none_or(|old| old.from != new.from) {
+            add("host_bound", &format!("is bound to {}", network::list(&new.from)));
+        }
+        if new.is_declined && old.is_none_or(|old| !old.is_declined) {
+            add("host_unauthenticated", "may connect without a proof");
+        }
+    }
     for holder in holders {
         let (old, new) = (before.secrets.get(holder), after.secrets.get(holder));
-        if old != new {
+        // A node's removal has its own event.
+        if old.map(|status| status.version) != new.map(|status| status.version) {
             let ((noun, name), (kind, predicate)) = (holder.noun_and_name(), describe(old, new));
             drafts.push(Draft::new(kind, noun, &name, &predicate));
         }

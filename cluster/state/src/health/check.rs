@@ -152,6 +152,7 @@ codes! {
     CredentialExpiring = "credential_expiring", "credentials that expire soon";
     AuthorityExposed = "authority_exposed", "a removed node may have the key of an authority that cannot be rotated";
     SecretRotating = "secret_rotating", "hosts and external targets whose former secrets are still valid";
+    SecretExposed = "secret_exposed", "secrets and keys that a removed node has known";
     MixedVersions = "mixed_versions", "the agents run different versions";
     UpgradeUnfinished = "upgrade_unfinished", "the upgrade is not finished";
     TaskFailed = "task_failed", "agents in which a vital task has failed";
@@ -239,6 +240,7 @@ impl Code {
         Self::CredentialExpiring,
         Self::AuthorityExposed,
         Self::SecretRotating,
+        Self::SecretExposed,
         Self::UpgradeUnfinished,
         Self::NoServerToSpare,
         Self::NoFailover,

@@ -40,6 +40,9 @@ pub(super) fn check(map: &ClusterMap, found: &mut Findings) {
             }));
             let action = match holder {
                 Holder::Host(host) if map.is_managed(holder) => map.how_to_add_secret(host),
+                Holder::Host(host) if map.can_readmit(host) && !map.requires_host_secrets => {
+                    "run `weft host readmit`".to_owned()
+                }
                 Holder::Host(_) if map.requires_host_secrets => {
                     format!("store the secrets again with `{command} import {argument}{files}`")
                 }
@@ -57,10 +60,46 @@ pub(super) fn check(map: &ClusterMap, found: &mut Findings) {
                 &action,
             );
         }
+        if status.exposed_at.is_some() {
+            let action = match holder {
+                Holder::Host(host)
+                    if status.required.kinds == [Kind::Host].into()
+                        && !map.is_managed(holder)
+                        && map.volumes_of(host).next().is_some() =>
+                {
+                    map.how_to_secure(host)
+                }
+                Holder::Host(host) if map.is_managed(holder) => format!(
+                    "run `{command} rotate {argument}`, then {}, then run `{command} finish {argument}`",
+                    map.how_to_add_secret(host)
+                ),
+                Holder::Host(_) => format!(
+                    "run `{command} rotate {argument}`, give the host the new secrets, then run `{command} finish {argument}`"
+                ),
+                Holder::Target { .. } => format!(
+                    "run `{command} import {argument} --rotate --dhchap-secret-file FILE`, give the target the new secrets, then run `{command} finish {argument}`"
+                ),
+            };
+            found.add(Code::SecretExposed, Severity::Warning, &name, "", &action);
+        }
         if !status.rotating.is_empty() {
             let action = format!("give the {noun} the new secrets, then run `{command} finish {argument}`");
             found.add(Code::SecretRotating, Severity::Note, &name, "", &action);
         }
+    }
+    if let Some(key) = map
+        .cluster_key
+        .as_ref()
+        .filter(|_| map.cluster_key == map.exposed_cluster_key)
+    {
+        let action = "give every node a new first cluster key, then run `weft key rotate`";
+        found.add(
+            Code::SecretExposed,
+            Severity::Warning,
+            &format!("cluster key {key}"),
+            "",
+            action,
+        );
     }
     // In an open cluster a secret protects nothing, which `cluster_open` reports.
     if !map.security.is_open() {
@@ -72,11 +111,24 @@ fn check_hosts(map: &ClusterMap, found: &mut Findings) {
     let mut listed = BTreeSet::new();
     for (host, volume) in map
         .hosts_without_secret()
+        .filter(|(host, _)| map.requires_host_secrets || map.lacks_proof(host))
         .filter(|(host, _)| listed.insert(*host))
     {
         let mut action = map.how_to_add_secret(host);
         let (code, mut severity) = match map.host_kind(host) {
             HostKind::Adapter(_) => (Code::AdapterWithoutSecret, Severity::Warning),
+            _ if map.issues_proofs() => {
+                action = map.how_to_secure(host);
+                let is_declined = map.hosts.get(host).is_some_and(|record| record.is_declined);
+                (
+                    Code::HostWithoutSecret,
+                    if is_declined {
+                        Severity::Note
+                    } else {
+                        Severity::Warning
+                    },
+                )
+            }
             _ => {
                 action += ", and give the host that secret before the host next reconnects; the host needs a kernel with NVMe authentication";
                 (Code::HostWithoutSecret, Severity::Note)

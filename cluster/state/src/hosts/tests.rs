@@ -113,7 +113,12 @@ fn an_adapters_secrets_come_and_go_with_its_attachment() {
             Reply::Unchanged
         );
         cluster.refuse(allow_adapter(volume, &host, "other"));
-        let held = Vec::from_iter(cluster.state.adapter_secrets(volume).into_values());
+        let held = Vec::from_iter(
+            cluster
+                .state
+                .secrets_of_hosts(volume, Some("operator"))
+                .into_values(),
+        );
         assert!(held.len() == 1 && held[0].current == secrets("new"));
         cluster.accept(end);
         assert!(cluster.state.secrets.is_empty());
@@ -129,7 +134,7 @@ fn another_volume_cannot_take_or_reveal_an_adapters_secrets() {
     cluster.accept(allow(other, &shared));
     cluster.state.map.level = Level::MAX;
     cluster.accept(allow_adapter(own, &host, "own"));
-    assert!(cluster.state.adapter_secrets(other).is_empty());
+    assert!(cluster.state.secrets_of_hosts(other, Some("operator")).is_empty());
     for command in [
         allow(other, &host),
         allow_adapter(other, &host, "taken"),

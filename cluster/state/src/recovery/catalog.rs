@@ -12,6 +12,7 @@ use weft_proto::nqn::Nqn;
 use crate::Feature;
 use crate::constants::Constants;
 use crate::healing::Policy;
+use crate::hosts::HostRecord;
 use crate::labels::Selector;
 use crate::map::{Cluster, ClusterMap, DriveClass, DriveHome, DriveState, Pool, Volume};
 use crate::model::Operation;
@@ -57,6 +58,9 @@ pub struct Catalog {
     /// Whether every host must have a secret.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub requires_host_secrets: bool,
+    /// Whether only the roots say what hosts have to prove, and [`Self::authentication`] has only external targets.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub omits_hosts: bool,
     /// The schedules that select volumes by their labels.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub selections: BTreeMap<Selector, Selection>,
@@ -177,12 +181,13 @@ impl Catalog {
                 .max()
                 .unwrap_or(VolumeId(0)),
             requires_host_secrets: map.requires_host_secrets,
+            omits_hosts: map.supports(Feature::HostProofs),
             selections: map.selections.clone(),
             authentication: requirements(
                 map,
                 map.secrets
                     .keys()
-                    .filter(|holder| !map.is_managed(holder))
+                    .filter(|holder| map.is_in_catalog(holder))
                     .cloned(),
             ),
         })
@@ -214,9 +219,12 @@ pub struct VolumeRecord {
     pub block_bytes: u32,
     pub pool: PoolId,
     pub allowed_hosts: BTreeSet<Nqn>,
-    /// The allowed hosts that have to authenticate, for a recovery that finds no catalog.
+    /// The allowed hosts that have to authenticate.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub authentication: BTreeMap<Holder, Requirement>,
+    /// The records of the allowed hosts. Level 9.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub hosts: BTreeMap<Nqn, HostRecord>,
     #[serde(default, skip_serializing_if = "Services::is_unused")]
     pub services: Services,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -230,11 +238,15 @@ impl VolumeRecord {
         let hosts = volume.all_hosts().cloned().map(Holder::Host);
         Self {
             authentication: requirements(map, hosts),
+            hosts: volume
+                .all_hosts()
+                .filter_map(|host| Some((host.clone(), map.hosts.get(host)?.clone())))
+                .collect(),
             ..Self::of(volume)
         }
     }
 
-    /// Returns the record of `volume`, without [`Self::authentication`].
+    /// Returns the record of `volume`, without [`Self::authentication`] and [`Self::hosts`].
     #[must_use]
     pub fn of(volume: &Volume) -> Self {
         Self {
@@ -244,6 +256,7 @@ impl VolumeRecord {
             pool: volume.pool,
             allowed_hosts: volume.allowed_hosts.clone(),
             authentication: BTreeMap::new(),
+            hosts: BTreeMap::new(),
             services: volume.services.for_root(),
             was_moved: volume.tiers.was_moved,
         }

@@ -14,7 +14,7 @@ use crate::map::{
 use crate::scrub::ScrubState;
 use crate::space::DriveSpace;
 use crate::tiers::VolumeTiers;
-use crate::{ClusterState, NextIds, Refusal, Reply, invalid, invariants};
+use crate::{ClusterState, Feature, NextIds, Refusal, Reply, invalid, invariants};
 
 /// Stands for every incarnation of earlier generations. It is in no map, and so counts as fenced everywhere.
 const FORMER_WRITER: IncarnationId = IncarnationId(0);
@@ -255,6 +255,16 @@ impl ClusterState {
         };
         self.insert_band(root_band);
         self.restore_requirements(record.authentication);
+        if self.map.supports(Feature::HostProofs) {
+            let allowed = BTreeSet::from_iter(self.volume(id)?.all_hosts().cloned());
+            for (host, known) in record
+                .hosts
+                .into_iter()
+                .filter(|(host, _)| allowed.contains(host))
+            {
+                self.map.hosts.entry(host).or_insert(known);
+            }
+        }
         self.map_changed();
         Ok(Reply::Applied)
     }

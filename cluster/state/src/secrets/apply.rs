@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use weft_proto::id::{DriveId, MapVersion};
 
 use super::{
-    DH_GROUP_DEFAULT, HOLDERS_MAX, Held, Holder, Kind, Kinds, Requirement, SecretChange, SecretCommand,
-    SecretSet, SecretStatus, list,
+    DH_GROUP_DEFAULT, HOLDERS_MAX, Held, Holder, Kind, Kinds, Requirement, Secret, SecretChange,
+    SecretCommand, SecretSet, SecretStatus, list,
 };
+use crate::hosts::HostRecord;
 use crate::map::DriveState;
 use crate::{ClusterState, Feature, Refusal, Reply, invalid};
 
@@ -40,6 +41,21 @@ impl Entry {
             kinds: Kinds::new(),
             dh_group: DH_GROUP_DEFAULT,
         })
+    }
+
+    fn all(&self) -> Vec<Secret> {
+        self.current
+            .values()
+            .chain(self.previous.values())
+            .cloned()
+            .collect()
+    }
+
+    /// Returns the secrets that were valid before the rotation.
+    fn former(&self) -> Vec<Secret> {
+        let mut former = self.current.clone();
+        former.extend(self.previous.clone());
+        former.into_values().collect()
     }
 
     /// Returns the stored secrets that `secrets` would replace.
@@ -172,13 +188,43 @@ impl ClusterState {
             let reason = format!("{holder} is attached, and this cluster requires a secret; detach it first");
             return Err(invalid("secrets", &reason));
         }
-        let counted = self.secrets.keys().filter(|known| !self.map.is_managed(known));
-        if is_new && !self.map.is_managed(&holder) && counted.count() >= HOLDERS_MAX {
+        let counted = self.secrets.keys().filter(|known| self.map.is_in_catalog(known));
+        if is_new && self.map.is_in_catalog(&holder) && counted.count() >= HOLDERS_MAX {
             let reason = format!("at most {HOLDERS_MAX} hosts and targets can have them; remove unused ones");
             return Err(invalid("secrets", &reason));
         }
         let withdraws = entry.withdraws_from(&before) && self.map.supports(Feature::Withdrawals);
+        let exposed_at = self.map.secrets.get(&holder).and_then(|status| {
+            // During a rotation, a removed node has known the new secrets only if they are older than the removal.
+            let is_rotation_later = status.exposed_at < Some(status.version) && !before.previous.is_empty();
+            let known = if is_rotation_later {
+                before.former()
+            } else {
+                before.all()
+            };
+            let is_valid = |secret: &Secret| entry.all().contains(secret);
+            status.exposed_at.filter(|_| known.iter().any(is_valid))
+        });
+        let is_replaced =
+            entry.previous.is_empty() && !entry.current.values().all(|secret| before.all().contains(secret));
+        let is_gone = entry.required.kinds.is_empty();
         self.store_secrets(holder.clone(), entry);
+        if let Some(status) = self.map.secrets.get_mut(&holder) {
+            status.exposed_at = exposed_at;
+        }
+        if let Holder::Host(host) = &holder
+            && (is_replaced || is_gone)
+        {
+            // An administrator has chosen these secrets, so they are not the creator's to read or to drop.
+            let known = self.map.host_record(host);
+            let record = HostRecord {
+                creator: known.creator.filter(|_| !known.from.is_empty() && is_gone),
+                from: known.from,
+                seen: if is_gone { Vec::new() } else { known.seen },
+                ..HostRecord::default()
+            };
+            self.set_host_record(host, record);
+        }
         if let Holder::Host(host) = &holder
             && let Some(status) = self.map.secrets.get_mut(&holder).filter(|_| withdraws)
         {
@@ -209,8 +255,7 @@ impl ClusterState {
             previous,
         } = entry;
         if required.kinds.is_empty() {
-            self.map.secrets.remove(&holder);
-            self.secrets.remove(&holder);
+            self.drop_secrets(&holder);
             return;
         }
         let version = MapVersion(self.map.version.0 + 1);
@@ -225,6 +270,7 @@ impl ClusterState {
                 .secrets
                 .get(&holder)
                 .and_then(|former| former.withdrawn_at),
+            exposed_at: None,
         };
         self.map.secrets.insert(holder.clone(), status);
         let held = Held {
@@ -233,6 +279,31 @@ impl ClusterState {
             version,
         };
         self.secrets.insert(holder, held);
+    }
+
+    /// Returns whether `holder` had secrets. The caller says that the map changed.
+    pub(crate) fn drop_secrets(&mut self, holder: &Holder) -> bool {
+        self.secrets.remove(holder);
+        self.map.secrets.remove(holder).is_some()
+    }
+
+    /// Records that a node has left with what every agent knows: the secrets and the cluster key. The caller says that the
+    /// map changed.
+    pub(crate) fn expose_secrets(&mut self) {
+        // In an open cluster anybody can read them.
+        if !self.map.supports(Feature::ExposedSecrets) || self.map.security.is_open() {
+            return;
+        }
+        let version = MapVersion(self.map.version.0 + 1);
+        let known = self
+            .map
+            .secrets
+            .values_mut()
+            .filter(|status| status.lost != status.required.kinds);
+        known.for_each(|status| status.exposed_at = Some(version));
+        self.map.exposed_cluster_key.clone_from(&self.map.cluster_key);
+        let idle = Vec::from_iter(self.map.hosts.keys().cloned());
+        self.forget_hosts(&idle);
     }
 
     /// Restores what the drives say about who has to authenticate. The secrets themselves are lost. The caller says
@@ -256,8 +327,7 @@ impl ClusterState {
         };
         let mut remaining = drives.values().filter(|drive| drive.state != DriveState::Removed);
         if remaining.all(|drive| Holder::of_drive(&drive.home).as_ref() != Some(&target)) {
-            self.map.secrets.remove(&target);
-            self.secrets.remove(&target);
+            self.drop_secrets(&target);
         }
     }
 }

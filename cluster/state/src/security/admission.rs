@@ -9,7 +9,7 @@ use weft_proto::nqn::Nqn;
 
 use super::Role;
 use crate::command::NewVolume;
-use crate::hosts::HostCommand;
+use crate::hosts::{HostCommand, ProofCommand};
 use crate::map::Volume;
 use crate::services::{FillCommand, HoldCommand, PartialQos, ServiceCommand};
 use crate::{ClusterMap, Command, Feature, Refusal};
@@ -117,15 +117,27 @@ impl ClusterMap {
                 | ServiceCommand::Fill(FillCommand::Begin { new, .. }),
             ) => created(new),
             Command::AllowHost { volume, host }
-            | Command::Host(HostCommand::AllowAdapter { volume, host, .. }) => {
-                attached(volume, &|volume| volume.allowed_hosts.contains(host))
-            }
+            | Command::Host(
+                HostCommand::AllowAdapter { volume, host, .. }
+                | HostCommand::Proof(ProofCommand::Attach {
+                    volume,
+                    snapshot: None,
+                    host,
+                    ..
+                }),
+            ) => attached(volume, &|volume| volume.allowed_hosts.contains(host)),
             Command::Service(ServiceCommand::SetSnapshotHost {
                 volume,
                 snapshot,
                 host,
                 allowed: true,
-            }) => attached(volume, &|volume| has_reader(volume, snapshot, host)),
+            })
+            | Command::Host(HostCommand::Proof(ProofCommand::Attach {
+                volume,
+                snapshot: Some(snapshot),
+                host,
+                ..
+            })) => attached(volume, &|volume| has_reader(volume, snapshot, host)),
             _ => None,
         }
     }

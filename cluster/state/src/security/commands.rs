@@ -6,12 +6,14 @@ use serde::{Deserialize, Serialize};
 use weft_proto::id::{NodeId, VolumeId};
 
 use super::{
-    AUTHORITIES_MAX, Authority, AuthorityKey, CREDENTIALS_MAX, Certificate, Grant, Holder, LIFETIME_SECONDS,
-    NODE_LIFETIME_SECONDS, Phase, PublicKey, Role, Subject, Summary, TOKENS_MAX, Token, TrustList,
+    ADDRESSES_MAX, AUTHORITIES_MAX, Authority, AuthorityKey, CREDENTIALS_MAX, Certificate, Grant, Holder,
+    LIFETIME_SECONDS, NODE_LIFETIME_SECONDS, Phase, PublicKey, Role, Subject, Summary, TOKENS_MAX, Token,
+    TrustList,
 };
 use crate::command::NewNode;
 use crate::events::Sender;
 use crate::map::NodeState;
+use crate::map::{Node, host_part};
 use crate::model::Operation;
 use crate::{ClusterState, Feature, Refusal, Reply, invalid, names};
 
@@ -108,6 +110,15 @@ pub enum SecurityCommand {
     SetNodeLifetime(u64),
     /// Records that all programs have the certificate of the authority that signs now. Level 7.
     ConfirmPrograms,
+    /// Sets [`TrustList::has_private_metrics`]. Level 9.
+    SetPrivateMetrics(bool),
+    /// Sets the IP addresses and host names in a node's certificate. Level 9.
+    SetAddresses {
+        /// The node.
+        node: NodeId,
+        /// At most [`ADDRESSES_MAX`].
+        addresses: BTreeSet<String>,
+    },
     /// Replaces the volumes of a second site's credential. Level 8.
     #[doc(hidden)]
     SetReplicated {
@@ -125,7 +136,8 @@ impl SecurityCommand {
             Self::Certify {
                 subject: Subject::Node(_),
                 ..
-            } => None,
+            }
+            | Self::SetAddresses { .. } => None,
             _ => Some(Sender::Cluster),
         }
     }
@@ -187,6 +199,8 @@ impl ClusterState {
                 }
                 if trust.nodes.remove(&node).is_some() {
                     trust.confirmed.remove(&node);
+                    trust.addresses.remove(&node);
+                    trust.readdressed.remove(&node);
                     trust.expose_authorities();
                 }
             }
@@ -209,11 +223,14 @@ impl ClusterState {
                 let reason = "only a credential with the role replication has volumes";
                 grant.ok_or_else(|| invalid("credential", reason))?.replicated = volumes;
             }
+            SecurityCommand::SetPrivateMetrics(is_private) => trust.has_private_metrics = is_private,
+            SecurityCommand::SetAddresses { node, addresses } => trust.set_addresses(node, addresses)?,
             SecurityCommand::ConfirmPrograms => {
                 trust.programs_authority = trust.authority().map_or(0, |current| current.number);
             }
         }
         self.advance_phase(&mut trust);
+        self.name_new_nodes(&mut trust);
         if trust == self.security.trust {
             return Ok(reply.unwrap_or(Reply::Unchanged));
         }
@@ -226,6 +243,19 @@ impl ClusterState {
         keys.retain(|number, _| trust.authorities.iter().any(|kept| kept.number == *number));
         self.security.trust = trust;
         Ok(reply.unwrap_or(Reply::Applied))
+    }
+
+    /// Lets the first certificate of a node name the addresses that the map has. The node's agent adds the others.
+    fn name_new_nodes(&self, trust: &mut TrustList) {
+        let uncertified = trust
+            .nodes
+            .iter()
+            .filter(|(_, holder)| holder.certificate.is_none());
+        for node in uncertified.filter_map(|(node, _)| self.map.nodes.get(node)) {
+            if self.map.supports(Feature::CertifiedAddresses) {
+                trust.addresses.insert(node.id, certified_addresses(node, []));
+            }
+        }
     }
 
     fn enable(
@@ -248,6 +278,8 @@ impl ClusterState {
             Some((node, key)) if self.map.incarnations.is_empty() && self.map.nodes.keys().eq([&node]) => {
                 trust.nodes = BTreeMap::from([(node, new_holder(key)?)]);
                 trust.phase = Phase::Required;
+                // No scrape job exists yet that this could break.
+                trust.has_private_metrics = self.map.supports(Feature::PrivateMetrics);
             }
             None if trust.phase < Phase::Required => {}
             _ => return Err(invalid("cluster", "it is secure already")),
@@ -448,6 +480,25 @@ impl TrustList {
         let holder =
             holder.ok_or_else(|| invalid("certificate", "its key or authority has changed; try again"))?;
         holder.certificate = Some(certificate);
+        if let Subject::Node(node) = subject {
+            self.readdressed.remove(node);
+        }
+        Ok(())
+    }
+
+    fn set_addresses(&mut self, node: NodeId, addresses: BTreeSet<String>) -> Result<(), Refusal> {
+        if !self.nodes.contains_key(&node) {
+            return Err(Refusal::NoSuchNode(node));
+        }
+        if addresses.len() > ADDRESSES_MAX || !addresses.iter().all(|address| is_certifiable(address)) {
+            return Err(invalid(
+                "addresses",
+                &format!("at most {ADDRESSES_MAX} IP addresses or host names"),
+            ));
+        }
+        if self.addresses.insert(node, addresses.clone()) != Some(addresses) {
+            self.readdressed.insert(node);
+        }
         Ok(())
     }
 
@@ -488,6 +539,36 @@ impl TrustList {
             authority.is_exposed = true;
         }
     }
+}
+
+/// Returns what the certificate of `node` should name: its name, its addresses, loopback, and as many of `others` as fit.
+pub fn certified_addresses(node: &Node, others: impl IntoIterator<Item = String>) -> BTreeSet<String> {
+    let [control, nvme] = [&node.control_address, &node.nvme_address].map(|address| host_part(address));
+    let own = [control, nvme, &node.name, "localhost", "127.0.0.1", "::1"].map(str::to_owned);
+    own.into_iter()
+        .chain(others)
+        .filter(|address| is_certifiable(address))
+        .take(ADDRESSES_MAX)
+        .collect()
+}
+
+/// Whether a certificate can name `address`, as an IP address or as a host name.
+fn is_certifiable(address: &str) -> bool {
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label.trim_matches('-') == label
+            && label
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+    };
+    // Verifiers reject a whole certificate for a name that is malformed.
+    let is_name = address.len() <= 253
+        && address.split('.').all(is_label)
+        && !address
+            .rsplit('.')
+            .take(1)
+            .all(|last| last.bytes().all(|byte| byte.is_ascii_digit()));
+    is_name || address.parse::<std::net::IpAddr>().is_ok()
 }
 
 fn new_holder(key: PublicKey) -> Result<Holder, Refusal> {

@@ -9,7 +9,7 @@ use crate::admission::SpaceCommand;
 use crate::command::{DriveCommand, NewVolume};
 use crate::fitness::FitnessCommand;
 use crate::healing::HealCommand;
-use crate::hosts::HostCommand;
+use crate::hosts::{HostCommand, ProofCommand};
 use crate::map::{DriveHome, Volume};
 use crate::recovery::RecoveryCommand;
 use crate::salvage::SalvageCommand;
@@ -33,7 +33,9 @@ impl ClusterMap {
             }
             Command::StartIncarnation { node: named, .. }
             | Command::Security(
-                SecurityCommand::Enroll { node: named, .. } | SecurityCommand::Confirm { node: named, .. },
+                SecurityCommand::Enroll { node: named, .. }
+                | SecurityCommand::Confirm { node: named, .. }
+                | SecurityCommand::SetAddresses { node: named, .. },
             ) => *named == node,
             Command::BeginTakeover {
                 node: named,
@@ -67,8 +69,9 @@ impl ClusterMap {
                 | DriveCommand::RecordWriteMark { drive, .. }
                 | DriveCommand::SetOutdated { drive, .. },
             ) => serves_drive(drive),
-            // Observations of drives, which every agent uses.
+            // Observations of drives and hosts, which every agent uses or serves.
             Command::RecordFenced { .. }
+            | Command::Host(HostCommand::Proof(ProofCommand::Seen(_)))
             | Command::ScanSet(ScanSetCommand::Request { .. })
             | Command::Heal(HealCommand::RecordDriveErrors { .. })
             | Command::Recovery(RecoveryCommand::CheckMarks(_))
@@ -186,7 +189,9 @@ impl ClusterMap {
                 secrets.keys().all(is_held)
             }),
             Command::Host(
-                HostCommand::AllowAdapter { volume, .. } | HostCommand::SecureAdapter { volume, .. },
+                HostCommand::AllowAdapter { volume, .. }
+                | HostCommand::SecureAdapter { volume, .. }
+                | HostCommand::Proof(ProofCommand::Attach { volume, .. }),
             )
             | Command::ResizeVolume { volume, .. }
             | Command::RenameVolume { volume, .. }
@@ -227,6 +232,7 @@ impl ClusterMap {
                 Holder::Host(host) => hosts.contains(host),
                 Holder::Target { .. } => true,
             });
+            self.hosts.retain(|host, _| hosts.contains(host));
         }
         self
     }
@@ -304,6 +310,7 @@ fn is_administrators(command: &Command) -> bool {
                     | SecurityCommand::RemoveTokens(_)
                     | SecurityCommand::SetNodeLifetime(_)
                     | SecurityCommand::ConfirmPrograms
+                    | SecurityCommand::SetPrivateMetrics(_)
                     | SecurityCommand::SetReplicated { .. }
             )
     )

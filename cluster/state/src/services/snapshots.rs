@@ -276,7 +276,7 @@ impl ClusterState {
         Ok(self.reply_to_change(true))
     }
 
-    pub(super) fn snapshot_mut(&mut self, volume: VolumeId, snapshot: SnapshotId) -> Option<&mut Snapshot> {
+    pub(crate) fn snapshot_mut(&mut self, volume: VolumeId, snapshot: SnapshotId) -> Option<&mut Snapshot> {
         self.volume_mut(volume)
             .ok()?
             .services
@@ -285,7 +285,7 @@ impl ClusterState {
     }
 
     /// Returns a snapshot that is ready.
-    pub(super) fn ready_snapshot(&self, volume: VolumeId, id: SnapshotId) -> Result<&Snapshot, Refusal> {
+    pub(crate) fn ready_snapshot(&self, volume: VolumeId, id: SnapshotId) -> Result<&Snapshot, Refusal> {
         let volume = self.volume(volume)?;
         match volume.services.snapshots.get(&id) {
             Some(snapshot) if snapshot.is_ready() => Ok(snapshot),
@@ -434,7 +434,8 @@ impl ClusterState {
         if !found.is_ready() {
             return Ok(self.abort_snapshot(id, snapshot));
         }
-        self.volume_mut(id)?.services.snapshots.remove(&snapshot);
+        let deleted = self.volume_mut(id)?.services.snapshots.remove(&snapshot);
+        self.forget_hosts(deleted.iter().flat_map(|deleted| &deleted.allowed_hosts));
         Ok(self.reply_to_change(true))
     }
 
@@ -451,18 +452,21 @@ impl ClusterState {
             self.check_host(&host)?;
         }
         if allowed && !is_known {
-            self.map.check_new_host(&host)?;
+            self.map.check_new_host(&host, self.volume(volume)?.pool)?;
         }
         let hosts = self
             .snapshot_mut(volume, id)
             .map(|snapshot| &mut snapshot.allowed_hosts);
         let changed = hosts.is_some_and(|hosts| {
             if allowed {
-                hosts.insert(host)
+                hosts.insert(host.clone())
             } else {
                 hosts.remove(&host)
             }
         });
+        if changed && !allowed {
+            self.forget_hosts([&host]);
+        }
         Ok(self.reply_to_change(changed))
     }
 

@@ -92,6 +92,7 @@ impl ClusterState {
             until: at.saturating_add(period),
             uptime: None,
         });
+        let all_hosts = Vec::from_iter(volume.all_hosts().cloned());
         let hosts = std::mem::take(&mut volume.allowed_hosts);
         for snapshot in volume.services.snapshots.values_mut() {
             snapshot.allowed_hosts.clear();
@@ -99,7 +100,7 @@ impl ClusterState {
         if !hosts.is_empty() {
             self.begin_withdrawal(id);
         }
-        self.forget_adapters(&hosts);
+        self.forget_hosts(&all_hosts);
         Ok(self.reply_to_change(true))
     }
 

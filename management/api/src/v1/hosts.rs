@@ -1,11 +1,14 @@
 //! Who may use a volume: NVMe/TCP hosts, and guests of agents.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
-use weft_client::{GuestAttachment, GuestSpec};
+use weft_client::{Authentication, GuestAttachment, GuestSpec, HostSpec};
+use weft_state::hosts::Network;
 
+use crate::Failure;
 use crate::failure::Result;
 use crate::operation::{Call, Json, Nothing, Operation};
 use crate::paging::Paging;
@@ -25,13 +28,32 @@ pub(super) fn operations() -> Vec<Operation> {
             },
         ),
         Operation::new(
+            "PUT /hosts/{host}/addresses",
+            "bindHost",
+            &["host secure"],
+            "Bind an attached host to its addresses instead of a secret, without an interruption",
+            async |call, given: Addresses| {
+                let host = weft_client::parse::nqn(&call["host"]).map_err(weft_client::Error::invalid)?;
+                Ok(Json(
+                    call.client().bind_host(&host, networks(&given.from)?).await?,
+                ))
+            },
+        ),
+        Operation::new(
+            "POST /readmit-hosts",
+            "readmitHosts",
+            &["host readmit"],
+            "Let the hosts whose secrets were lost in a recovery connect again, from their former addresses",
+            async |call, _: Nothing| Ok(Json(call.client().readmit_hosts().await?)),
+        ),
+        Operation::new(
             "POST /volumes/{volume}/hosts",
             "attachHost",
             &["volume attach"],
             "Let a host use a volume, and say how it connects",
             async |call, new: NewHost| {
                 Ok(Json(
-                    call.client().attach_host(&call["volume"], &new.host.0).await?,
+                    call.client().attach_host(&call["volume"], new.spec()?).await?,
                 ))
             },
         ),
@@ -54,11 +76,8 @@ pub(super) fn operations() -> Vec<Operation> {
             &["volume attach"],
             "Let a host read a snapshot",
             async |call, new: NewHost| {
-                Ok(Json(
-                    call.client()
-                        .attach_snapshot(&call["volume"], &call["snapshot"], &new.host.0)
-                        .await?,
-                ))
+                let name = format!("{}@{}", &call["volume"], &call["snapshot"]);
+                Ok(Json(call.client().attach_host(&name, new.spec()?).await?))
             },
         ),
         Operation::new(
@@ -103,6 +122,37 @@ pub(super) fn operations() -> Vec<Operation> {
 struct NewHost {
     /// The host's NQN.
     host: HostNqn,
+    /// In a secure cluster, bind the host to these IP addresses or networks instead of giving it a secret.
+    #[serde(default)]
+    from: Vec<String>,
+    /// In a secure cluster, give the host neither a secret nor addresses, so that any machine can claim its NQN.
+    #[serde(default)]
+    no_authentication: bool,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Addresses {
+    /// The host's IP addresses or networks.
+    from: Vec<String>,
+}
+
+fn networks(texts: &[String]) -> Result<BTreeSet<Network>> {
+    texts
+        .iter()
+        .map(|text| text.parse().map_err(Failure::conflict))
+        .collect()
+}
+
+impl NewHost {
+    fn spec(&self) -> Result<HostSpec> {
+        let chosen = Authentication::chosen(networks(&self.from)?, self.no_authentication);
+        Ok(HostSpec {
+            authentication: chosen
+                .map_err(|_| Failure::conflict("give either `from` or `no_authentication`"))?,
+            ..HostSpec::from(&self.host.0)
+        })
+    }
 }
 
 #[derive(Deserialize, JsonSchema)]

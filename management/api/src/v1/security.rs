@@ -34,6 +34,7 @@ pub(super) fn operations() -> Vec<Operation> {
                 let mut change = SecurityChange::default();
                 change.node_lifetime = given.node_lifetime_seconds.map(Bounded::seconds);
                 change.require_host_secrets = given.require_host_secrets;
+                change.private_metrics = given.private_metrics;
                 change.programs_updated = given.programs_updated;
                 Ok(Json(call.client().change_security(change).await?))
             },
@@ -233,6 +234,8 @@ struct SecurityPatch {
     node_lifetime_seconds: Option<Lifetime>,
     /// Whether hosts without a secret are refused.
     require_host_secrets: Option<bool>,
+    /// Whether other machines need a credential for the agents' metrics.
+    private_metrics: Option<bool>,
     /// Confirms that all programs have the certificate of the authority that signs now, so that older ones can be dropped.
     #[serde(default)]
     programs_updated: bool,

@@ -121,7 +121,7 @@ impl Client {
             return Ok(SecretSet::new());
         }
         let all = if map.supports(Feature::HostAccess) {
-            self.metadata.adapter_secrets(volume.id).await
+            self.metadata.volume_secrets(volume.id).await
         } else {
             self.metadata.host_secrets().await
         };

@@ -169,8 +169,17 @@ impl Admin for AdminService {
     }
 
     async fn inspect(&self, request: Request<InspectRequest>) -> Result<Response<InspectReply>, Status> {
+        let is_administrator = |peer: &Peer| peer.role() == Some(&Role::Administrator);
+        if let Ok(host) = request.get_ref().host.parse() {
+            Origin::of(&request).require(is_administrator, "read a host's connections")?;
+            let connections = self.inspector.connections_of(host).await;
+            let connections = connections.ok_or_else(|| Status::unavailable("the agent is starting"))?;
+            return Ok(Response::new(InspectReply {
+                json: serde_json::json!(connections).to_string(),
+                log: Vec::new(),
+            }));
+        }
         if request.get_ref().log {
-            let is_administrator = |peer: &Peer| peer.role() == Some(&Role::Administrator);
             Origin::of(&request).require(is_administrator, "read an agent's log")?;
             // The log is needed most when the data thread hangs.
             let tree = tokio::time::timeout(STATE_TIMEOUT, self.inspector.inspect()).await;
@@ -181,6 +190,7 @@ impl Admin for AdminService {
         }
         let tree = self.inspector.inspect().await;
         let mut tree = tree.map_err(|ended| Status::unavailable(ended.to_string()))?;
+        tree["caller"] = serde_json::json!(request.remote_addr().map(|from| from.ip().to_canonical()));
         if let Some(Role::VolumeOperator(pools)) = Origin::of(&request).access.role() {
             self.inspector.restrict(&mut tree, pools).await;
         }

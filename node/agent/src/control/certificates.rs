@@ -1,17 +1,19 @@
 //! Keeps the agent's certificate and trust list current, and does its part of `weft security enable`.
 
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::sync::watch;
+use weft_common::config::Config;
 use weft_common::data_thread::DataThread;
 use weft_metadata::client::MetadataClient;
 use weft_metadata::service::Issuer;
 use weft_proto::id::NodeId;
-use weft_security::{Credential, Identity, Key, unix_now};
-use weft_state::security::{Phase, SecurityCommand, Summary, TrustList};
-use weft_state::{ClusterMap, Command};
+use weft_security::{Credential, Identity, Key, machine, unix_now};
+use weft_state::security::{Phase, SecurityCommand, Summary, TrustList, certified_addresses};
+use weft_state::{ClusterMap, Command, Feature};
 
 use super::inspector::Inspector;
 use super::key_store::KeyStore;
@@ -36,6 +38,22 @@ pub(super) struct Certificates {
     pub(super) issuer: watch::Receiver<Option<Issuer>>,
     pub(super) data: DataThread<DataThreadState>,
     pub(super) inspector: Inspector,
+    /// The result of [`http_addresses`].
+    pub(super) http_addresses: Vec<String>,
+}
+
+/// Returns the IP addresses at which programs reach the REST API and the metrics.
+pub(super) fn http_addresses(config: &Config) -> Vec<String> {
+    let listened = config
+        .api_listen
+        .into_iter()
+        .chain([config.metrics_listen])
+        .map(|address| address.ip());
+    let (any, mut addresses): (Vec<_>, Vec<_>) = listened.partition(IpAddr::is_unspecified);
+    if !any.is_empty() {
+        addresses.extend(machine::addresses().unwrap_or_default());
+    }
+    addresses.iter().map(IpAddr::to_string).collect()
 }
 
 impl Certificates {
@@ -101,7 +119,32 @@ impl Certificates {
             self.save(&self.identity).await?;
             *is_stored = true;
         }
-        self.confirm().await
+        self.confirm().await?;
+        self.register_addresses().await
+    }
+
+    /// Has the leader sign a new certificate if this node's names other addresses than the node has.
+    async fn register_addresses(&self) -> anyhow::Result<()> {
+        let (node, map) = (self.node, self.map.get().map(|map| map.borrow().clone()));
+        let Some((map, trust)) = map.zip(self.identity.trust_list()) else {
+            return Ok(());
+        };
+        let Some(own) = map
+            .nodes
+            .get(&node)
+            .filter(|_| map.supports(Feature::CertifiedAddresses))
+        else {
+            return Ok(());
+        };
+        let addresses = certified_addresses(own, self.http_addresses.iter().cloned());
+        if trust.nodes.contains_key(&node) && trust.addresses.get(&node) != Some(&addresses) {
+            let set = Command::Security(SecurityCommand::SetAddresses { node, addresses });
+            self.client
+                .propose(set)
+                .await
+                .context("cannot register this node's addresses")?;
+        }
+        Ok(())
     }
 
     fn is_expired(&self) -> bool {

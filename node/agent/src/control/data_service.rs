@@ -551,6 +551,14 @@ impl Data for DataService {
         request: Request<NewVolumeKeyRequest>,
     ) -> Result<Response<NewVolumeKeyReply>, Status> {
         let request = request.into_inner();
+        let keys = self.keys.clone();
+        let checked = tokio::task::spawn_blocking(move || keys.check_private()).await;
+        checked
+            .map_err(|error| Status::internal(error.to_string()))?
+            .map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
+        if request.check_only {
+            return Ok(Response::new(NewVolumeKeyReply::default()));
+        }
         let uuid = request
             .uuid
             .try_into()

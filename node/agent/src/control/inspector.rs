@@ -36,6 +36,7 @@ pub(crate) struct Inspector {
     repositories: BTreeSet<String>,
     /// The names of the configured peers.
     peers: BTreeSet<String>,
+    metrics_listen: std::net::SocketAddr,
     control: Arc<Mutex<ControlState>>,
 }
 
@@ -99,11 +100,23 @@ fn snapshot(control: &Mutex<ControlState>) -> Option<Snapshot> {
 }
 
 impl Inspector {
+    /// Returns the connections of `host`, or `None` while the agent serves no host.
+    pub(super) async fn connections_of(
+        &self,
+        host: weft_proto::nqn::Nqn,
+    ) -> Option<weft_client::HostConnections> {
+        let found = self
+            .data
+            .call(async move |state| Some(state.data_plane.borrow().as_ref()?.roster.connections_of(&host)));
+        found.await.ok()?
+    }
+
     pub(super) fn new(
         data: DataThread<DataThreadState>,
         guests_file: PathBuf,
         repositories: BTreeSet<String>,
         peers: BTreeSet<String>,
+        metrics_listen: std::net::SocketAddr,
     ) -> Self {
         let control = ControlState {
             noted_shutdown: LastKnown::read(&guests_file.with_file_name(shutdown::FILE)),
@@ -114,6 +127,7 @@ impl Inspector {
             guests_file,
             repositories,
             peers,
+            metrics_listen,
             control: Arc::new(Mutex::new(control)),
         }
     }
@@ -188,6 +202,7 @@ impl Inspector {
         tree["version"] = json!(weft_common::version());
         tree["max_level"] = json!(Level::MAX);
         tree["repositories"] = json!(self.repositories);
+        tree["metrics_listen"] = json!(self.metrics_listen);
         tree["stopping"] = json!(self.control().stopping);
         if let Some(obstacle) = &self.control().security_obstacle {
             tree["security_obstacle"] = json!(obstacle);

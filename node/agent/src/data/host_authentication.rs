@@ -11,6 +11,7 @@ use weft_security::{Denial, denials};
 use weft_state::ClusterMap;
 use weft_state::hosts::HostKind;
 use weft_state::secrets::Holder;
+use weft_target::accept::ConnectNames;
 use weft_target::authenticate::{Authenticator, Denied, Requirement};
 
 use super::secrets::{Lookup, SecretCache};
@@ -56,8 +57,22 @@ impl Subsystem {
 }
 
 /// Checks that a host on the network may use its name at all, whatever it goes on to prove.
-pub(super) fn check_name(map: &ClusterMap, subnqn: &Nqn, host: &Nqn) -> Result<(), Denial> {
+pub(super) fn check_name(map: &ClusterMap, names: &ConnectNames, peer: SocketAddr) -> Result<(), Denial> {
+    let ConnectNames {
+        subnqn,
+        hostnqn: host,
+        lacks_key,
+        ..
+    } = names;
     let reason = match map.host_kind(host) {
+        _ if *lacks_key => "that is only the public name of a host whose own name has a key",
+        _ if map
+            .hosts
+            .get(host)
+            .is_some_and(|record| !record.admits(peer.ip())) =>
+        {
+            "it is bound to other addresses, which `weft host list` shows"
+        }
         HostKind::Guest => "that is the name of an agent's guest, which opens only its socket",
         // Discovery authenticates no host.
         _ if map.has_secrets(host) || *subnqn == Nqn::discovery() => return Ok(()),

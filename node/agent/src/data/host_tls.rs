@@ -23,6 +23,7 @@ use weft_state::hosts::HostKind;
 use weft_target::accept::ConnectNames;
 
 use super::host_authentication::check_name;
+use super::host_roster::Listed;
 use super::secrets::{Lookup, SecretCache};
 
 /// How long a handshake waits for a key that the map announces. An adapter connects as soon as its key is committed.
@@ -116,7 +117,7 @@ impl HostConnection {
         };
         let is_on_its_way = |offer: &Offer| {
             matches!(
-                self.secrets.tls_psks(&offer.identity.hostnqn),
+                self.secrets.tls_psks(&offer.identity.hostnqn.public()),
                 Lookup::Unavailable
             )
         };
@@ -139,7 +140,7 @@ impl HostConnection {
         };
         let stream = PskStream::accept(&acceptor.config, socket, received, &offer.identity, &psk).await;
         let mut stream = stream.map_err(|error| {
-            let host = &offer.identity.hostnqn;
+            let host = offer.identity.hostnqn.public();
             self.deny(Denial::Handshake(format!("host {host}: {error}")))
         })?;
         // An adapter follows a KeyUpdate.
@@ -155,7 +156,7 @@ impl HostConnection {
 
     /// Returns the key for an offer, if it comes from one of the host's valid PSKs.
     fn tls_psk(&self, hello: &ClientHello, offer: &Offer) -> Result<Vec<u8>, Denial> {
-        let (host, subsystem) = (&offer.identity.hostnqn, &offer.identity.subnqn);
+        let (host, subsystem) = (&offer.identity.hostnqn.public(), &offer.identity.subnqn);
         let found = match self.secrets.tls_psks(host) {
             Lookup::NotRequired => Err("it has no TLS key in this cluster"),
             Lookup::Unavailable => Err("its TLS key is not available on this node"),
@@ -167,8 +168,9 @@ impl HostConnection {
         found.map_err(|reason| Denial::WrongSecret(format!("host {host} at subsystem {subsystem}: {reason}")))
     }
 
-    pub(super) fn check(&self, ConnectNames { subnqn, hostnqn, .. }: &ConnectNames) -> Result<(), Denial> {
-        check_name(&self.secrets.map(), subnqn, hostnqn)?;
+    pub(super) fn check(&self, names: &ConnectNames) -> Result<(), Denial> {
+        check_name(&self.secrets.map(), names, self.peer)?;
+        let ConnectNames { subnqn, hostnqn, .. } = names;
         let Some((hello, offer)) = &self.proof else {
             return match self.secrets.tls_psks(hostnqn) {
                 Lookup::Unavailable | Lookup::Valid(_) if *subnqn != Nqn::discovery() => {
@@ -180,14 +182,25 @@ impl HostConnection {
             };
         };
         let proved = &offer.identity;
-        if (hostnqn, subnqn) != (&proved.hostnqn, &proved.subnqn) {
+        if (hostnqn, subnqn) != (&proved.hostnqn.public(), &proved.subnqn) {
             return Err(Denial::WrongName(format!(
                 "host {hostnqn} at subsystem {subnqn}: its TLS key is that of host {} for subsystem {}",
-                proved.hostnqn, proved.subnqn
+                proved.hostnqn.public(),
+                proved.subnqn
             )));
         }
         // The key may have been withdrawn since the handshake.
         self.tls_psk(hello, offer).map(drop)
+    }
+
+    /// Whether a Connect of `host` to a volume has to prove a secret.
+    pub(super) fn needs_secret(&self, host: &Nqn) -> bool {
+        self.secrets.map().has_secrets(host)
+    }
+
+    /// Adds this connection to the roster, after its Connect to a volume has succeeded.
+    pub(super) fn list(&self, host: Nqn, has_proved_secret: bool) -> Listed {
+        self.secrets.roster.add(host, self.peer, has_proved_secret)
     }
 
     fn deny(&self, denial: Denial) -> io::Error {

@@ -11,9 +11,12 @@ use weft_common::secrets::chap_keys;
 use weft_common::supervisor;
 use weft_initiator::Keyring;
 use weft_metadata::client::MetadataClient;
+use weft_proto::id::MapVersion;
 use weft_proto::nqn::Nqn;
-use weft_state::ClusterMap;
 use weft_state::secrets::{Held, Holder, Kind, SecretSet, Secrets};
+use weft_state::{ClusterMap, Feature};
+
+use super::host_roster::Roster;
 
 /// Pause after a fetch that has failed, or has not brought what the map names.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -32,13 +35,22 @@ pub(crate) enum Lookup<T> {
 pub(crate) struct SecretCache {
     map: watch::Receiver<Arc<ClusterMap>>,
     fetched: Mutex<Secrets>,
+    /// The connections that were let in by these secrets, or without any.
+    pub(super) roster: Arc<Roster>,
 }
 
 impl SecretCache {
+    fn new(map: watch::Receiver<Arc<ClusterMap>>) -> Self {
+        Self {
+            map,
+            fetched: Mutex::default(),
+            roster: Arc::default(),
+        }
+    }
+
     /// Returns an empty cache, and starts the task that keeps it up to date.
     pub(crate) fn start(client: MetadataClient, map: watch::Receiver<Arc<ClusterMap>>) -> Arc<Self> {
-        let fetched = Mutex::default();
-        let cache = Arc::new(Self { map, fetched });
+        let cache = Arc::new(Self::new(map));
         supervisor::spawn_local("secret-follower", Arc::clone(&cache).follow(client));
         cache
     }
@@ -47,16 +59,24 @@ impl SecretCache {
         let (mut receiver, mut has_warned) = (self.map.clone(), false);
         loop {
             let map = receiver.borrow_and_update().clone();
-            if !self.covers(&map) {
-                match client.host_secrets().await {
-                    Ok(secrets) => (*self.fetched(), has_warned) = (secrets, false),
+            if let Some(version) = self.oldest_missing(&map) {
+                let fetched = if map.supports(Feature::HostProofs) {
+                    client.secrets_since(version).await
+                } else {
+                    client.host_secrets().await
+                };
+                match fetched {
+                    Ok(secrets) => {
+                        self.fetched().extend(secrets);
+                        has_warned = false;
+                    }
                     Err(error) if !std::mem::replace(&mut has_warned, true) => {
                         tracing::warn!(%error, "cannot fetch secrets; hosts whose secrets have changed are refused");
                     }
                     Err(_) => {}
                 }
             }
-            if !self.covers(&map) {
+            if self.oldest_missing(&map).is_some() {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             } else if receiver.changed().await.is_err() {
                 return;
@@ -64,16 +84,17 @@ impl SecretCache {
         }
     }
 
-    /// Whether the cache has every secret of `map`. Drops those that `map` has withdrawn.
-    fn covers(&self, map: &ClusterMap) -> bool {
+    /// Returns the oldest version of a secret of `map` that the cache lacks. Drops the secrets that `map` has withdrawn.
+    fn oldest_missing(&self, map: &ClusterMap) -> Option<MapVersion> {
         let mut fetched = self.fetched();
         fetched.retain(|holder, held| held.version > map.version || map.secrets.contains_key(holder));
-        let mut statuses = map.secrets.iter();
-        statuses.all(|(holder, status)| {
+        let statuses = map.secrets.iter();
+        let missing = statuses.filter(|(holder, status)| {
             fetched
                 .get(holder)
-                .is_some_and(|held| held.version >= status.version)
-        })
+                .is_none_or(|held| held.version < status.version)
+        });
+        missing.map(|(_, status)| status.version).min()
     }
 
     fn fetched(&self) -> MutexGuard<'_, Secrets> {
@@ -143,7 +164,6 @@ impl SecretCache {
 
 #[cfg(test)]
 mod tests {
-    use weft_proto::id::MapVersion;
     use weft_state::secrets::{Kinds, Requirement, Secret, SecretStatus};
 
     use super::*;
@@ -161,11 +181,11 @@ mod tests {
             rotating: Kinds::new(),
             version: MapVersion(7),
             withdrawn_at: None,
+            exposed_at: None,
         };
         let mut map = ClusterMap::default();
         map.secrets.insert(holder.clone(), status);
-        let (map, fetched) = (watch::channel(Arc::new(map)).1, Mutex::default());
-        let cache = SecretCache { map, fetched };
+        let cache = SecretCache::new(watch::channel(Arc::new(map)).1);
         assert!(matches!(cache.chap_keys(&holder), Lookup::NotRequired));
         assert!(matches!(cache.tls_psks(&host), Lookup::Unavailable));
         let psk = TlsPsk::generate().expose();

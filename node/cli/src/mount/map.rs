@@ -7,7 +7,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use weft_client::{ErrorKind, HostAttachment, Reference};
+use weft_client::{ErrorKind, HostAttachment, HostSpec, Reference};
 use weft_common::state_file;
 use weft_host::links::Link;
 use weft_host::{Host, Target, page_cache, users};
@@ -15,7 +15,9 @@ use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
 
-use super::{ConnectionArgs, Unit, check_root, connect, helper, own_nqn, resolved, warn_of_missing_paths};
+use super::{
+    ConnectionArgs, Unit, check_root, connect, helper, plain_nqn, resolved, target, warn_of_missing_paths,
+};
 use crate::values::{TRANSPORTS, one_of};
 use crate::{Result, Session};
 
@@ -82,7 +84,7 @@ impl SavedMapping {
         state_file::read(&Unit::of_mapping(link).file())
     }
 
-    fn install(&self, link: &Link) -> anyhow::Result<()> {
+    pub(super) fn install(&self, link: &Link) -> anyhow::Result<()> {
         let unit = Unit::of_mapping(link);
         let text = unit.text(&std::env::current_exe()?, self.tls_key.is_some(), "")?;
         unit.install(self, &text)?;
@@ -109,15 +111,15 @@ impl MappingArgs {
 }
 
 /// A volume or a snapshot in the cluster.
-struct Subsystem<'a> {
+pub(super) struct Subsystem<'a> {
     /// `VOLUME` or `VOLUME@SNAPSHOT`.
-    name: String,
-    subnqn: Nqn,
+    pub(super) name: String,
+    pub(super) subnqn: Nqn,
     size_bytes: u64,
-    hosts: &'a std::collections::BTreeSet<Nqn>,
+    pub(super) hosts: &'a std::collections::BTreeSet<Nqn>,
 }
 
-fn subsystems(map: &ClusterMap) -> impl Iterator<Item = Subsystem<'_>> {
+pub(super) fn subsystems(map: &ClusterMap) -> impl Iterator<Item = Subsystem<'_>> {
     let volumes = map.existing_volumes().map(|volume| Subsystem {
         name: volume.name.clone(),
         subnqn: volume.subnqn.clone(),
@@ -243,12 +245,12 @@ impl Session {
         let map = self.client.map().await?;
         let wanted = subsystem_named(&map, name)?;
         let conflicts = conflicts(&host, &link, &wanted, args.replace)?;
-        let own = own_nqn(saved.as_ref().map(|saved| &saved.target))?;
-        if !wanted.hosts.contains(&own) {
+        let plain = plain_nqn(saved.as_ref().map(|saved| &saved.target))?;
+        if wanted.hosts.iter().all(|own| own.plain() != plain) {
             drop_outdated_device(&host, &wanted)?;
         }
         if !conflicts.is_empty() {
-            self.replace(&host, &conflicts, &wanted, &args).await?;
+            self.replace(&map, &host, &conflicts, &wanted, &args).await?;
         }
         let _volume_lock = weft_host::lock_subsystem(&wanted.subnqn)?;
         host.check_no_other_user(link.key(), &wanted.subnqn)?;
@@ -257,16 +259,19 @@ impl Session {
         let former = host.transport(link.key()).or(saved.map(|saved| saved.transport));
         let transport = args.transport.or(former).unwrap_or_default();
         let was_mapped = host.device(link.key()).is_some();
+        let spec = self
+            .host_spec(&map, &host, Some(link.key()), &plain, transport)
+            .await?;
+        let own = spec.host.public();
         let attached = self
-            .attach_for_mapping(name, &own, transport, args.shared)
+            .attach_for_mapping(name, &spec, transport, args.shared)
             .await?;
         let connected: Result<_> = async {
-            let (mut target, tls_key) = self.target(attached.over(transport), transport).await?;
+            let (mut target, tls_key) = target(attached, &spec.host, transport)?;
             if target.subnqn != wanted.subnqn {
                 return Err(anyhow!("{name} was replaced meanwhile; repeat the command").into());
             }
             target.io_queues = Some(args.queues);
-            target.is_read_only = name.contains('@');
             let device = connect(&host, link.key(), &target, tls_key.as_deref())?;
             link.set(&device)?;
             page_cache::forget(&device)?;
@@ -278,7 +283,7 @@ impl Session {
             && disconnect(&host, &link).is_ok()
             && !wanted.hosts.contains(&own)
         {
-            let _ = self.detach_subsystem(&wanted.subnqn, &own).await;
+            let _ = self.detach_hosts(&wanted.subnqn, |host| *host == own).await;
         }
         let (device, target, tls_key) = connected?;
         let missing = warn_of_missing_paths(&host, link.key());
@@ -296,6 +301,7 @@ impl Session {
         installed
             .transpose()
             .context("the volume is mapped, but may not be after a reboot")?;
+        self.detach_own(&wanted.subnqn, &plain, Some(&own)).await?;
         let size_bytes = host.grow(link.key(), wanted.size_bytes)?;
 
         let result = json!({
@@ -315,18 +321,22 @@ impl Session {
     /// Removes the mappings `conflicts` for the sake of `wanted`. The cluster is asked first, so that a refusal changes nothing.
     async fn replace(
         &self,
+        map: &ClusterMap,
         host: &Host,
         conflicts: &[Link],
         wanted: &Subsystem<'_>,
         args: &MapArgs,
     ) -> Result<()> {
-        let own = own_nqn(None)?;
         let transport = args.transport.unwrap_or_default();
+        let spec = self
+            .host_spec(map, host, None, &plain_nqn(None)?, transport)
+            .await?;
+        let own = spec.host.public();
         let attached = self
-            .attach_for_mapping(&wanted.name, &own, transport, args.shared)
+            .attach_for_mapping(&wanted.name, &spec, transport, args.shared)
             .await?;
         let removed: Result<()> = async {
-            self.target(attached, transport).await?;
+            target(attached, &spec.host, transport)?;
             for other in conflicts {
                 self.remove_mapping(host, other).await?;
             }
@@ -334,7 +344,7 @@ impl Session {
         }
         .await;
         if removed.is_err() && !wanted.hosts.contains(&own) {
-            let _ = self.detach_subsystem(&wanted.subnqn, &own).await;
+            let _ = self.detach_hosts(&wanted.subnqn, |host| *host == own).await;
         }
         removed
     }
@@ -342,34 +352,50 @@ impl Session {
     async fn attach_for_mapping(
         &self,
         name: &str,
-        own: &Nqn,
+        spec: &HostSpec,
         transport: TransportType,
         is_shared: bool,
     ) -> Result<HostAttachment> {
-        let Reference { volume, snapshot } = Reference::parse(name)?;
-        self.client.check_transport(volume, own, transport).await?;
-        Ok(match snapshot {
-            Some(snapshot) => self.client.attach_snapshot(volume, snapshot, own).await?,
-            None if is_shared => self.client.attach_host(volume, own).await?,
-            None => self.client.attach_sole_host(volume, own).await?,
-        })
+        self.client
+            .check_transport(Reference::parse(name)?.volume, &spec.host, transport)
+            .await?;
+        let spec = HostSpec {
+            is_sole: !is_shared,
+            ..spec.clone()
+        };
+        Ok(self.client.attach_host(name, spec).await?)
     }
 
-    /// Revokes the access of `own` to a subsystem, whatever name the subsystem has by now.
-    async fn detach_subsystem(&self, subnqn: &Nqn, own: &Nqn) -> weft_client::Result<()> {
+    /// Revokes the access of the hosts that `is_meant` selects to a subsystem, whatever name the subsystem has by now.
+    async fn detach_hosts(&self, subnqn: &Nqn, is_meant: impl Fn(&Nqn) -> bool) -> weft_client::Result<()> {
         let map = self.client.map().await?;
-        let Some(found) = subsystems(&map).find(|found| found.subnqn == *subnqn && found.hosts.contains(own))
-        else {
+        let Some(found) = subsystems(&map).find(|found| found.subnqn == *subnqn) else {
             return Ok(());
         };
-        let detached = match found.name.split_once('@') {
-            Some((volume, snapshot)) => self.client.detach_snapshot(volume, snapshot, own.as_str()).await,
-            None => self.client.detach_host(&found.name, own).await,
-        };
-        match detached {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
+        for host in found.hosts.iter().filter(|host| is_meant(host)) {
+            let detached = match found.name.split_once('@') {
+                Some((volume, snapshot)) => {
+                    self.client.detach_snapshot(volume, snapshot, host.as_str()).await
+                }
+                None => self.client.detach_host(&found.name, host).await,
+            };
+            match detached {
+                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
         }
+        Ok(())
+    }
+
+    /// Revokes the access that the machine `plain` has to a subsystem under any of its names, except `kept`.
+    pub(super) async fn detach_own(
+        &self,
+        subnqn: &Nqn,
+        plain: &Nqn,
+        kept: Option<&Nqn>,
+    ) -> weft_client::Result<()> {
+        self.detach_hosts(subnqn, |host| host.plain() == *plain && Some(host) != kept)
+            .await
     }
 
     /// Removes a mapping with its unit, and detaches this machine. Returns `false` if there was no such mapping.
@@ -386,7 +412,8 @@ impl Session {
             // The unit may have connected the volume before it was stopped.
             disconnect(host, link)?;
         }
-        self.detach_subsystem(&subnqn, &own_nqn(saved.as_ref())?).await?;
+        self.detach_own(&subnqn, &plain_nqn(saved.as_ref())?, None)
+            .await?;
         Ok(true)
     }
 
@@ -460,6 +487,6 @@ impl Session {
             return Err(anyhow!("{name} {advice}").into());
         }
         host.check_no_other_user(link.key(), &found.subnqn)?;
-        Ok(self.detach_subsystem(&found.subnqn, &own_nqn(None)?).await?)
+        Ok(self.detach_own(&found.subnqn, &plain_nqn(None)?, None).await?)
     }
 }

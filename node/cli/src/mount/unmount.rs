@@ -5,13 +5,12 @@ use std::path::{Path, PathBuf};
 use anyhow::bail;
 use clap::Args;
 use serde_json::json;
-use weft_client::ErrorKind;
 use weft_host::{Host, mounts};
 use weft_proto::nqn::Nqn;
 use weft_state::model::Operation;
 
 use super::{
-    ConnectionArgs, Unit, check_not_mapped, is_mounted_at, mounted_elsewhere, own_nqn, persistent, resolved,
+    ConnectionArgs, Unit, check_not_mapped, is_mounted_at, mounted_elsewhere, persistent, plain_nqn, resolved,
 };
 use crate::{Result, Session};
 
@@ -41,7 +40,7 @@ impl Session {
         let local = &self.local_name(&host, name, directory).await?;
         check_not_mapped(local)?;
         let saved = persistent::load(local)?;
-        let own = own_nqn(saved.as_ref().map(|saved| &saved.target))?;
+        let own = plain_nqn(saved.as_ref().map(|saved| &saved.target))?;
         let connected = host
             .subnqn(local)
             .or_else(|| Some(saved.as_ref()?.target.subnqn.clone()));
@@ -88,19 +87,21 @@ impl Session {
         let volume = map
             .existing_volumes()
             .find(|volume| Some(&volume.subnqn) == connected.as_ref());
-        let (current, subnqn) = match volume {
-            Some(volume) => (volume.name.clone(), volume.subnqn.clone()),
+        let subnqn = match volume {
+            Some(volume) => volume.subnqn.clone(),
             // It was deleted.
             None if connected.is_some() => return Ok(()),
-            None => (name.to_owned(), self.client.volume(name).await?.info.subnqn),
+            None => self.client.volume(name).await?.info.subnqn,
         };
         // A file system that has lost its access cannot write what it has cached.
         let _volume_lock = weft_host::lock_subsystem(&subnqn)?;
         host.check_no_other_user(local, &subnqn)?;
-        match self.client.detach_host(&current, own).await {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
-            _ => Ok(()),
-        }
+        self.detach_own(&subnqn, own, None).await?;
+        // An earlier attempt may have ended before the volume's owner confirmed its detach.
+        Ok(self
+            .client
+            .wait_for_withdrawals(&map, |volume| volume.subnqn == subnqn)
+            .await?)
     }
 
     /// Refuses if the cluster says that this machine has lost its access. The unmount would wait for ever to write.
@@ -112,7 +113,7 @@ impl Session {
             .existing_volumes()
             .find(|volume| Some(&volume.subnqn) == subnqn);
         let remedy = match volume {
-            Some(volume) if volume.all_hosts().any(|allowed| allowed == host) => return Ok(()),
+            Some(volume) if volume.all_hosts().any(|allowed| allowed.plain() == *host) => return Ok(()),
             Some(volume) if volume.allows(Operation::Untrash) => {
                 "restore it from the trash and mount it again, or "
             }

@@ -64,6 +64,8 @@ pub struct HttpPeer {
     pub local: SocketAddr,
     /// The certificates whose key it has proved. Nobody has judged them.
     pub chain: Arc<[CertificateDer<'static>]>,
+    /// Whether the connection has TLS.
+    pub has_tls: bool,
     usage: SharedUsage,
 }
 
@@ -146,6 +148,7 @@ async fn handshake<P: Policy>(connection: Connection, policy: &P) -> Option<(Box
         address: connection.addresses.0,
         local: connection.addresses.1,
         chain: Arc::default(),
+        has_tls: false,
         usage: Arc::clone(&connection.usage),
     };
     let refused = |reason: String| denials::record(P::PORT, peer.address, &Denial::Handshake(reason));
@@ -182,6 +185,7 @@ async fn handshake<P: Policy>(connection: Connection, policy: &P) -> Option<(Box
         })
         .ok()?;
     peer.chain = stream.get_ref().1.peer_certificates().unwrap_or_default().into();
+    peer.has_tls = true;
     Some((Box::new(stream), peer))
 }
 

@@ -323,6 +323,7 @@ fn lose_a_host_secret(world: &mut World) {
         rotating: Default::default(),
         version: MapVersion(1),
         withdrawn_at: None,
+        exposed_at: None,
     };
     let holder = Holder::Host(HOSTNQN.parse().unwrap());
     let held = Held {

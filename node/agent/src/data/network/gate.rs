@@ -21,6 +21,7 @@ use weft_state::security::Phase;
 use weft_target::accept::{AssociationHandle, Authorizer, ConnectNames, Redirect, serve_moved};
 use weft_transport::PeerCertificates;
 
+use crate::data::host_roster::Listed;
 use crate::data::host_tls::HostConnection;
 use crate::data::shards::Shards;
 
@@ -118,6 +119,8 @@ impl Gate {
             from,
             party,
             purpose: Cell::new(Purpose::Hosts),
+            connecting: Cell::default(),
+            listed: Cell::default(),
         })
     }
 
@@ -197,6 +200,9 @@ struct Connection {
     party: Party,
     /// Of the subsystem in the last Connect.
     purpose: Cell<Purpose>,
+    /// The host whose Connect to a volume is under way, and whether that host has to prove a secret.
+    connecting: Cell<Option<(Nqn, bool)>>,
+    listed: Cell<Option<Listed>>,
 }
 
 impl Connection {
@@ -246,6 +252,10 @@ impl Authorizer for Connection {
             let purpose = self.gate.purpose(&names.subnqn);
             self.purpose.set(purpose);
             if let (Party::Host(host), Purpose::Hosts) = (&self.party, purpose) {
+                let is_volume = names.subnqn != Nqn::discovery();
+                let connecting =
+                    is_volume.then(|| (names.hostnqn.clone(), host.needs_secret(&names.hostnqn)));
+                self.connecting.set(connecting);
                 return host.authorize(&names);
             }
             self.check(purpose, &names).await.map_err(|denial| {
@@ -286,6 +296,10 @@ impl Authorizer for Connection {
     fn connected(&self, association: AssociationHandle) {
         if self.purpose.get() != Purpose::Hosts {
             self.keep_or_close(association);
+        } else if let (Party::Host(host), Some((name, has_proved_secret))) =
+            (&self.party, self.connecting.take())
+        {
+            self.listed.set(Some(host.list(name, has_proved_secret)));
         }
     }
 }

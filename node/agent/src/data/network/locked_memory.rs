@@ -86,6 +86,7 @@ mod tests {
             });
             let hostnqn = view::node_host_nqn(cluster, "a");
             full.authorize(ConnectNames {
+                lacks_key: false,
                 subnqn,
                 hostnqn,
                 hostid: HostId([2; 16]),

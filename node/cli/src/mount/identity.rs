@@ -1,0 +1,71 @@
+//! The host NQN with which this machine mounts and maps volumes, and what it proves.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use sha2::{Digest as _, Sha256};
+use weft_client::{Authentication, HostSpec, parse};
+use weft_host::{Host, Target};
+use weft_proto::fabrics::TransportType;
+use weft_proto::nqn::Nqn;
+use weft_security::machine;
+use weft_state::ClusterMap;
+use weft_state::hosts::{MOUNT_PREFIX, Network};
+
+use super::{host_name, secret_file};
+use crate::{Result, Session};
+
+/// Returns this machine's host NQN without a key. A hash of the machine ID distinguishes two machines with the same name. A
+/// persistent mount keeps its NQN when the machine is renamed.
+pub(super) fn plain_nqn(saved: Option<&Target>) -> anyhow::Result<Nqn> {
+    if let Some(saved) = saved {
+        return Ok(saved.host.plain());
+    }
+    let id = Sha256::digest([b"weft", &*std::fs::read("/etc/machine-id").unwrap_or_default()].concat());
+    let id = u32::from_be_bytes([id[0], id[1], id[2], id[3]]);
+    parse::nqn(&format!("{MOUNT_PREFIX}{}:{id:08x}", host_name())).map_err(anyhow::Error::msg)
+}
+
+impl Session {
+    /// Returns the strongest identity that works on this machine. The volume that is connected as `local` keeps its NQN.
+    pub(super) async fn host_spec(
+        &self,
+        map: &ClusterMap,
+        host: &Host,
+        local: Option<&str>,
+        plain: &Nqn,
+        transport: TransportType,
+    ) -> Result<HostSpec> {
+        let connected = local.filter(|local| host.device(local).is_some());
+        // An administrator's secrets for the plain name may include a TLS key, which a new name would do without.
+        let is_plain = !map.issues_proofs() || map.has_secrets(plain) || secret_file::is_for(plain);
+        let name = match (connected, self.client.presented_credential()) {
+            (Some(local), _) => host.host_nqn(local).unwrap_or_else(|| plain.clone()),
+            // So the machine has nothing to store, and each credential creates a host of its own.
+            (None, Some(credential)) if !is_plain => plain
+                .with_key(credential.key().to_token().as_bytes(), "")
+                .map_err(anyhow::Error::from)?,
+            (None, _) => plain.clone(),
+        };
+        let is_fuse = connected.is_some_and(|local| host.transport(local).is_none());
+        let mut spec = HostSpec::from(&name);
+        if map.issues_proofs() && !is_fuse && !host.can_authenticate(transport) {
+            spec.authentication = Authentication::From(self.own_addresses(map).await);
+        }
+        Ok(spec)
+    }
+
+    /// Returns the addresses from which the nodes see this machine connect.
+    async fn own_addresses(&self, map: &ClusterMap) -> BTreeSet<Network> {
+        let ports = map
+            .nodes
+            .values()
+            .flat_map(|node| [node.nvme_address.parse::<SocketAddr>().ok(), node.fabric.rdma]);
+        let routed = ports
+            .flatten()
+            .filter_map(|port| machine::address_towards(port).ok());
+        // It differs from the others behind a NAT.
+        let seen = self.client.address_as_seen(map).await;
+        routed.chain(seen).map(Network::from).collect()
+    }
+}
