@@ -106,8 +106,21 @@ impl Directory {
         self.root.join(HEAD).metadata()?;
         self.create_directory(parent(path))?;
         match DirBuilder::new().mode(self.mode).create(path) {
-            Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
-            _ => sync_directory(parent(path)),
+            Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
+            Err(_) => {}
+            Ok(()) => self.share(path, 0o070),
+        }
+        sync_directory(parent(path))
+    }
+
+    /// Gives the group of a shared repository the rights that the umask has withheld.
+    fn share(&self, path: &Path, rights: u32) {
+        if self.mode & rights != 0 {
+            // Some network file systems have fixed modes.
+            let add = |found: fs::Metadata| Permissions::from_mode(found.permissions().mode() | rights);
+            let _ = path
+                .metadata()
+                .and_then(|found| fs::set_permissions(path, add(found)));
         }
     }
 
@@ -122,6 +135,7 @@ impl Directory {
             .tempfile_in(parent(path));
         // The library's errors would name the temporary file.
         let (mut file, staged) = staged.map_err(|error| error.kind())?.into_parts();
+        self.share(&staged, 0o060);
         file.write_all(bytes)?;
         file.sync_all()?;
         Ok(staged)

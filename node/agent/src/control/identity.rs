@@ -1,7 +1,8 @@
 //! The agent's data directory, and the node identity that is stored in it.
 
-use std::fs;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
@@ -44,8 +45,62 @@ impl Drop for DataDir {
     }
 }
 
+/// Whether an entry of a data directory is the agent's own.
+fn is_state(name: &str) -> bool {
+    const DIRECTORIES: [&str; 3] = [super::METADATA_DIR, "security", "reservations"];
+    const FILES: [&str; 8] = [
+        "identity",
+        "recovery",
+        "shutdown",
+        "guests",
+        "drives",
+        "drive-names",
+        "drive-locations",
+        "read-cache",
+    ];
+    let stem = name.trim_end_matches(".new").strip_suffix(".json");
+    name == "lock"
+        || name.starts_with("before-recovery-")
+        || DIRECTORIES.contains(&name)
+        || stem.is_some_and(|stem| FILES.contains(&stem))
+}
+
+/// Takes the rights of group and others from the state. A directory that also holds other things, such as guests'
+/// sockets, keeps its own mode.
+fn close_to_others(directory: &Path) -> io::Result<()> {
+    let mut has_only_state = true;
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let name = entry.file_name();
+        if is_state(&name.to_string_lossy()) {
+            close_tree(&entry.path())?;
+        } else {
+            has_only_state &= name == "lost+found";
+        }
+    }
+    if has_only_state { close(directory) } else { Ok(()) }
+}
+
+fn close_tree(path: &Path) -> io::Result<()> {
+    close(path)?;
+    if path.symlink_metadata()?.is_dir() {
+        fs::read_dir(path)?.try_for_each(|entry| close_tree(&entry?.path()))?;
+    }
+    Ok(())
+}
+
+fn close(path: &Path) -> io::Result<()> {
+    let found = path.metadata()?;
+    // Only the owner may change a mode, and a mount point often belongs to root.
+    let user = rustix::process::geteuid();
+    if found.mode() & 0o077 == 0 || !user.is_root() && found.uid() != user.as_raw() {
+        return Ok(());
+    }
+    fs::set_permissions(path, fs::Permissions::from_mode(found.mode() & 0o7700))
+}
+
 impl DataDir {
-    /// Creates the directory if needed and locks it.
+    /// Creates the directory if needed, locks it, and closes the state in it to other users.
     ///
     /// # Errors
     /// The directory cannot be created, or another agent has locked it.
@@ -59,6 +114,7 @@ impl DataDir {
                 path.display()
             )
         })?;
+        close_to_others(path).with_context(|| format!("restrict access to data_dir {}", path.display()))?;
         Ok(Self {
             path: path.to_owned(),
             lock,
@@ -102,6 +158,32 @@ mod tests {
         let _inherited_by_a_child = first.lock.try_clone().unwrap();
         drop(first);
         DataDir::open(directory.path()).unwrap();
+    }
+
+    #[test]
+    fn the_state_of_an_earlier_release_is_closed_and_other_files_are_left_alone() {
+        let directory = tempfile::tempdir().unwrap();
+        let at = |name: &str| directory.path().join(name);
+        let set = |name, mode| fs::set_permissions(at(name), fs::Permissions::from_mode(mode)).unwrap();
+        let modes = |names: [&str; 4]| names.map(|name| at(name).metadata().unwrap().mode() & 0o777);
+        fs::create_dir(at("metadata")).unwrap();
+        for name in ["metadata/db", "notes.json"] {
+            fs::write(at(name), "").unwrap();
+            set(name, 0o644);
+        }
+        set("metadata", 0o755);
+        set("", 0o755);
+        drop(DataDir::open(directory.path()).unwrap());
+        assert_eq!(
+            modes(["", "metadata", "metadata/db", "notes.json"]),
+            [0o755, 0o700, 0o600, 0o644]
+        );
+        fs::rename(at("notes.json"), at("guests.json")).unwrap();
+        drop(DataDir::open(directory.path()).unwrap());
+        assert_eq!(
+            modes(["", "lock", "metadata/db", "guests.json"]),
+            [0o700, 0o600, 0o600, 0o600]
+        );
     }
 
     #[test]

@@ -1,15 +1,12 @@
 //! The node's key and its copy of the trust list, in `data_dir/security`.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use weft_common::state_file;
 use weft_security::{Credential, Identity, Key, files};
 use weft_state::security::TrustList;
-
-use super::METADATA_DIR;
 
 /// The private key, and after it the certificates once there are any.
 const CREDENTIAL_FILE: &str = "node.pem";
@@ -83,11 +80,6 @@ impl KeyStore {
                 _ => Ok(()),
             };
         };
-        // Raft's files have the authorities' keys.
-        let metadata = self.data_dir.join(METADATA_DIR);
-        fs::create_dir_all(&metadata)
-            .and_then(|()| fs::set_permissions(&metadata, fs::Permissions::from_mode(0o700)))
-            .with_context(|| format!("restrict access to {}", metadata.display()))?;
         files::write_private(&self.path(TRUST_FILE), &serde_json::to_vec(&*trust)?)?;
         Ok(credential.save(&self.path(CREDENTIAL_FILE))?)
     }
