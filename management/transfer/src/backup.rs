@@ -24,6 +24,8 @@ pub struct Backups {
     pub location: Location,
     /// The keys that may open the repository. A new repository is encrypted with the first key.
     pub keys: Vec<ClusterKey>,
+    /// Whether a new repository in S3 may have no key.
+    pub no_encrypt: bool,
 }
 
 /// A backup. One with a damaged manifest has only its names and its state.
@@ -83,6 +85,22 @@ impl Backups {
         Repository::open(&self.location, &self.keys)
             .await
             .map_err(of_repository)
+    }
+
+    async fn open_or_create(&self) -> Result<Repository> {
+        let (location, keys) = (&self.location, &self.keys);
+        if !keys.is_empty() || self.no_encrypt || matches!(location, Location::Directory(_)) {
+            return Repository::open_or_create(location, keys)
+                .await
+                .map_err(of_repository);
+        }
+        Repository::open(location, keys).await.map_err(|error| match error {
+            weft_backup::Error::NotFound(_) => Error::refused(format!(
+                "{location} has no repository, and a new one in S3 needs a key; give --key-file, or --no-encrypt to let \
+                 the service read the data (in an agent's [[api.repository]]: key_file, or no_encrypt = true)"
+            )),
+            error => of_repository(error),
+        })
     }
 
     /// Lists the backups of `volume`, or of all volumes for `None`. They are ordered by volume, then from oldest to newest.

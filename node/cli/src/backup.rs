@@ -58,6 +58,9 @@ pub(crate) enum BackupCommand {
         /// Read and store all data again, which also repairs the backups that share the data.
         #[arg(long)]
         full: bool,
+        /// Create a repository in S3 without a key, so that the service can read the data.
+        #[arg(long, conflicts_with = "key_file")]
+        no_encrypt: bool,
         #[command(flatten)]
         place: RepositoryArgs,
     },
@@ -146,6 +149,7 @@ impl RepositoryArgs {
             })
         };
         Ok(Backups {
+            no_encrypt: false,
             keys: self
                 .key_file
                 .as_deref()
@@ -212,9 +216,13 @@ impl Session {
                 source,
                 name,
                 full,
+                no_encrypt,
                 place,
             } => {
-                let backups = place.backups()?;
+                let backups = Backups {
+                    no_encrypt,
+                    ..place.backups()?
+                };
                 let stored =
                     watch(async |meter| backups.create(client, &source, name, full, meter).await).await?;
                 let [read, added] =

@@ -41,6 +41,7 @@ fn site(folder: &Path, nodes: usize, is_secure: bool) -> Agents {
     agents.set_media(&[Media::SCM, Media::LARGE_QLC]);
     agents.set_api(ApiConfig {
         repositories: vec![RepositoryConfig {
+            no_encrypt: false,
             name: "nas".into(),
             location: folder.join("nas").display().to_string(),
             key_file: None,

@@ -41,12 +41,7 @@ impl Backups {
                 volume.name
             )));
         }
-        let open = async {
-            Repository::open_or_create(&self.location, &self.keys)
-                .await
-                .map_err(of_repository)
-        };
-        let repository = unless_interrupted(observer, open).await?;
+        let repository = unless_interrupted(observer, self.open_or_create()).await?;
         if repository.is_new() {
             let kind = if repository.is_encrypted() {
                 "an encrypted"

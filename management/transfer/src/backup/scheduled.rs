@@ -55,13 +55,12 @@ impl Assignment {
         status: &RepositoryStatus,
     ) -> Result<Repository> {
         let open = async {
-            let Backups { location, keys } = configured()?;
+            let backups = configured()?;
             let Some(id) = &status.id else {
-                return Repository::open_or_create(&location, &keys)
-                    .await
-                    .map_err(of_repository);
+                return backups.open_or_create().await;
             };
-            match Repository::open(&location, &keys).await {
+            let location = &backups.location;
+            match Repository::open(location, &backups.keys).await {
                 Ok(repository) if repository.short_id() == *id => Ok(repository),
                 Ok(_) | Err(weft_backup::Error::NotFound(_)) => Err(Error::refused(format!(
                     "{location} does not have the earlier backups; mount its disk, or start again with \

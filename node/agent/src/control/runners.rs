@@ -137,6 +137,7 @@ pub(super) fn configured(repository: &RepositoryConfig) -> Result<Backups, Error
         anyhow::Ok(Backups {
             location: repository.location.parse()?,
             keys: keys.transpose()?.unwrap_or_default(),
+            no_encrypt: repository.no_encrypt,
         })
     };
     read().map_err(|error| Error::new(ErrorKind::Other, format!("{error:#}")))

@@ -35,10 +35,13 @@ pub struct RepositoryConfig {
     pub location: String,
     /// A file with its keys, if it is encrypted.
     pub key_file: Option<PathBuf>,
+    /// Create a repository in S3 although it has no `key_file`.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub no_encrypt: bool,
 }
 
 impl RepositoryConfig {
-    pub(super) const KEYS: &[&str] = &["name", "location", "key_file"];
+    pub(super) const KEYS: &[&str] = &["name", "location", "key_file", "no_encrypt"];
 }
 
 impl ApiConfig {
@@ -49,7 +52,12 @@ impl ApiConfig {
             self.certificate_file.is_some() == self.key_file.is_some(),
             "api.certificate_file and api.key_file belong together; set both or neither"
         );
-        for (index, RepositoryConfig { name, location, .. }) in self.repositories.iter().enumerate() {
+        for (index, repository) in self.repositories.iter().enumerate() {
+            let RepositoryConfig { name, location, .. } = repository;
+            ensure!(
+                !(repository.no_encrypt && repository.key_file.is_some()),
+                "[[api.repository]] {name} has both key_file and no_encrypt; remove one"
+            );
             super::check_name("api.repository.name", name)?;
             location.parse::<Location>().context("api.repository.location")?;
             let is_new = self.repositories[..index]

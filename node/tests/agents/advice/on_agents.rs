@@ -158,6 +158,7 @@ const SCHEDULE: &str = "backup schedule set v -r nas --every 5s --keep 1 --verif
 fn with_repository(directory: &Path, location: &Path) -> Agents {
     let mut agents = agents(directory, 0, 128);
     let repository = RepositoryConfig {
+        no_encrypt: false,
         name: "nas".into(),
         location: location.display().to_string(),
         key_file: None,

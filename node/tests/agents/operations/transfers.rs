@@ -129,6 +129,7 @@ fn scheduled_backups_of_a_secure_cluster_survive_their_runner_and_report_a_missi
     let location = directory.path().join("nas");
     let mut agents = agents(directory.path(), 0, 128);
     let repository = RepositoryConfig {
+        no_encrypt: false,
         name: "nas".into(),
         location: location.display().to_string(),
         key_file: None,
