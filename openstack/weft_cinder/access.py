@@ -8,6 +8,7 @@ revocation that is in doubt is deferred until Cinder's records have caught up.
 The locks are local: Cinder runs one process for a back end, unless its driver declares active-active support.
 """
 
+import ipaddress
 import threading
 import time
 from collections.abc import Iterable
@@ -31,12 +32,29 @@ POLL_SECONDS = 1
 #: With a host's NQN, the key of the admin metadata that keeps a deferred revocation over a restart. The value is the
 #: volume's name in Weft.
 DEFERRED_PREFIX = "weft_detach:"
+#: From this cluster level on, a secure cluster gives a host a secret unless the request names the host's addresses.
+_PROOFS_LEVEL = 9
 
 
 def host_of(connector: Json | None) -> str | None:
     """Return the host NQN of a connector, if it has a valid one."""
     nqn = (connector or {}).get("nqn")
     return nqn.strip() if isinstance(nqn, str) and nqn.strip().startswith("nqn.") else None
+
+
+def _addresses(connector: Json, networks: list[str]) -> list[str]:
+    """Return the addresses from which a connector's host may connect: its own, and the configured networks."""
+    own = connector.get("ip")
+    try:
+        address = ipaddress.ip_address(own if isinstance(own, str) else "")
+    except ValueError:
+        address = None
+    if address is not None and not address.is_unspecified:
+        return [str(address), *networks]
+    if not networks:
+        way_out = "set my_block_storage_ip in nova.conf, or weft_host_networks in cinder.conf"
+        raise exception.InvalidConnectorException(missing=f"ip, which is {own!r}; {way_out}")
+    return networks
 
 
 def _lock(volume_id: str) -> Any:
@@ -59,11 +77,14 @@ class Access:
         #: By volume ID and host: when the revocation was last deferred. `None` cancels it. Each entry has one thread.
         self._deferred: dict[tuple[str, str], float | None] = {}
 
-    def grant(self, volume: Volume, host: str) -> Json:
-        """Allow a host, and return how it connects."""
+    def grant(self, volume: Volume, host: str, connector: Json, networks: list[str]) -> Json:
+        """Allow a host, bound to its addresses because Nova cannot present a secret, and return how it connects."""
+        request: Json = {"host": host}
+        if self._api.call("GET", "/settings")["level"] >= _PROOFS_LEVEL:
+            request["from"] = _addresses(connector, networks)
         with _lock(volume.id):
             reserved = [one.id for one in _attachments(volume.id) if one.attach_status == "reserved"]
-            attached = self._api.call("POST", path("volumes", volume.name, "hosts"), {"host": host})
+            attached = self._api.call("POST", path("volumes", volume.name, "hosts"), request)
             now = time.monotonic()
             with self._attaching_lock:
                 current = {key: deadline for key, deadline in self._attaching.items() if deadline > now}

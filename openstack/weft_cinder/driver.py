@@ -28,6 +28,7 @@ OPTIONS = [
     cfg.StrOpt("weft_tls_server_name", help="The name in those certificates: `weft` for the nodes' own."),
     cfg.StrOpt("weft_pool", default="default", help="The pool of new volumes."),
     cfg.StrOpt("weft_transport", default="tcp", choices=["tcp", "rdma"], help="The transport of new connections."),
+    cfg.ListOpt("weft_host_networks", default=[], help="Networks from which hosts connect, besides their own `ip`."),
 ]
 cfg.CONF.register_opts(OPTIONS, group=configuration.SHARED_CONF_GROUP)
 
@@ -415,7 +416,7 @@ class WeftDriver(driver.VolumeDriver):
         if "labels" in info and info["labels"].get(PROJECT_LABEL) != volume.project_id:
             self._label(volume, volume.project_id)
         # Last, because Cinder does not terminate a connection that has failed.
-        attached = self._access.grant(volume, host)
+        attached = self._access.grant(volume, host, connector, self.configuration.weft_host_networks)
         transport = self.configuration.weft_transport
         paths = attached.get("rdma_addresses" if transport == "rdma" else "addresses")
         if not paths:
