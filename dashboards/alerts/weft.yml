@@ -543,6 +543,14 @@ groups:
         annotations:
           summary: "a removed node may have the key of {{ $labels.subject }}"
           runbook: "docs/operating/alerts.md#weftauthorityexposed"
+      - alert: WeftSecretExposed
+        expr: "max by (subject) (weft_health_check{code=\"secret_exposed\"})"
+        for: 1d
+        labels:
+          severity: warning
+        annotations:
+          summary: "a removed node has known the secret of {{ $labels.subject }}"
+          runbook: "docs/operating/alerts.md#weftsecretexposed"
       - alert: WeftAccessDenied
         expr: "sum by (port) (increase(weft_access_denied_total{reason!=\"not_known_yet\"}[10m])) > 20"
         labels:

@@ -23,7 +23,7 @@ use anyhow::{Context as _, bail, ensure};
 use futures_util::future::join_all;
 use indicatif::{ProgressBar, ProgressStyle};
 use weft_cli::{DemoArgs, Exit, print_all};
-use weft_client::{Client, VolumeSpec, connect_lines, view};
+use weft_client::{Client, VolumeSpec, view};
 use weft_common::signals::{Interrupted, Signals};
 use weft_metadata::MetadataClient;
 use weft_proto::units::Lba;
@@ -168,9 +168,9 @@ async fn demo(args: &DemoArgs, report: &mut Report, json: bool) -> anyhow::Resul
         let client = Client::new(agents.control_addresses())?.with_identity(agents.identity());
         let volume = create_volume(&client, input.bytes()).await?;
         let host = Host::connect(&client, &volume, &agents).await?;
-        Ok((client, volume, host))
+        Ok((client, host))
     };
-    let (client, volume, host) = signals
+    let (client, host) = signals
         .interrupt(begin)
         .await
         .map_err(|error| explain(&mut agents, error))?;
@@ -201,7 +201,7 @@ async fn demo(args: &DemoArgs, report: &mut Report, json: bool) -> anyhow::Resul
     demo.bar.finish_and_clear();
     outcome.map_err(|error| explain(&mut demo.agents, error))?;
     if args.keep {
-        print_keep(&demo, &volume, directory.keep()).await?;
+        print_keep(&demo, directory.keep()).await?;
         demo.agents.release();
     }
     Ok(())
@@ -594,7 +594,7 @@ impl Directory {
     }
 }
 
-async fn print_keep(demo: &Demo<'_>, volume: &Volume, directory: PathBuf) -> anyhow::Result<()> {
+async fn print_keep(demo: &Demo<'_>, directory: PathBuf) -> anyhow::Result<()> {
     let (map, _) = demo.volume().await?;
     let addresses = map.nodes.values().map(|node| node.control_address.as_str());
     let cluster = addresses.collect::<Vec<_>>().join(",");
@@ -608,12 +608,8 @@ async fn print_keep(demo: &Demo<'_>, volume: &Volume, directory: PathBuf) -> any
         .context("the administrator's credential is missing")?;
     eprintln!("  export WEFT_CREDENTIAL={}", credential.path().display());
     eprintln!("  {weft} status");
-    eprintln!("  {weft} volume attach {VOLUME} --host \"$(cat /etc/nvme/hostnqn)\"");
-    eprintln!("then, as root on this machine:");
-    eprintln!("  modprobe nvme-tcp");
-    for line in connect_lines(&map, volume) {
-        eprintln!("  {line}");
-    }
+    eprintln!("to connect this machine (add --from 127.0.0.1 if its kernel has no NVMe authentication):");
+    eprintln!("  {weft} volume attach {VOLUME} --host \"$(cat /etc/nvme/hostnqn)\" | sudo sh");
     eprintln!(
         "stop it with: pkill -f 'weft agent --config {}'",
         directory.display()

@@ -69,19 +69,21 @@ def _attachments(volume_id: str) -> list[Any]:
 class Access:
     """The hosts of one back end's volumes."""
 
-    def __init__(self, api: Client) -> None:
+    def __init__(self, api: Client, networks: list[str] | None) -> None:
+        """`networks` are those from which any host may connect, or `None` for an open cluster."""
         self._api = api
+        self._networks = networks
         #: By attachment ID and host: until when a grant to that host may turn out to be for that attachment.
         self._attaching: dict[tuple[str, str], float] = {}
         self._attaching_lock = threading.Lock()
         #: By volume ID and host: when the revocation was last deferred. `None` cancels it. Each entry has one thread.
         self._deferred: dict[tuple[str, str], float | None] = {}
 
-    def grant(self, volume: Volume, host: str, connector: Json, networks: list[str]) -> Json:
+    def grant(self, volume: Volume, host: str, connector: Json) -> Json:
         """Allow a host, bound to its addresses because Nova cannot present a secret, and return how it connects."""
         request: Json = {"host": host}
-        if self._api.call("GET", "/settings")["level"] >= _PROOFS_LEVEL:
-            request["from"] = _addresses(connector, networks)
+        if self._networks is not None and self._api.call("GET", "/settings")["level"] >= _PROOFS_LEVEL:
+            request["from"] = _addresses(connector, self._networks)
         with _lock(volume.id):
             reserved = [one.id for one in _attachments(volume.id) if one.attach_status == "reserved"]
             attached = self._api.call("POST", path("volumes", volume.name, "hosts"), request)

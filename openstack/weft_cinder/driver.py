@@ -95,7 +95,7 @@ class WeftDriver(driver.VolumeDriver):
         if not given.weft_api_urls:
             raise exception.InvalidConfigurationValue(option="weft_api_urls", value=given.weft_api_urls)
         self._api = Client(given.weft_api_urls, given.weft_token, given.weft_ca_file, given.weft_tls_server_name)
-        self._access = access.Access(self._api)
+        self._access = access.Access(self._api, given.weft_host_networks if given.weft_token else None)
 
     @_translated()
     def check_for_setup_error(self) -> None:
@@ -416,7 +416,7 @@ class WeftDriver(driver.VolumeDriver):
         if "labels" in info and info["labels"].get(PROJECT_LABEL) != volume.project_id:
             self._label(volume, volume.project_id)
         # Last, because Cinder does not terminate a connection that has failed.
-        attached = self._access.grant(volume, host, connector, self.configuration.weft_host_networks)
+        attached = self._access.grant(volume, host, connector)
         transport = self.configuration.weft_transport
         paths = attached.get("rdma_addresses" if transport == "rdma" else "addresses")
         if not paths:

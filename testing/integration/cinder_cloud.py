@@ -75,7 +75,6 @@ volume_backend_name = weft
 weft_api_urls = https://127.0.1.1:8420,https://127.0.1.2:8420
 weft_token = {token}
 weft_ca_file = {authority}
-weft_tls_server_name = weft
 """
 
 
@@ -198,7 +197,7 @@ class Cloud:
 
     def connect(self, attachment, host):
         """Return the connection data. All instances on a host have equal connectors, as they can under Nova."""
-        connector = {"nqn": host, "host": host.rpartition(":")[2], "mountpoint": "/dev/vdb"}
+        connector = {"nqn": host, "ip": "127.0.0.1", "host": host.rpartition(":")[2], "mountpoint": "/dev/vdb"}
         updated = self.call("PUT", f"/attachments/{attachment}", {"attachment": {"connector": connector}})
         self.call("POST", f"/attachments/{attachment}/action", {"os-complete": None})
         return updated["attachment"]["connection_info"]

@@ -75,7 +75,7 @@ class Cluster:
                 self.start(number, api=api, settings=settings)
         others = ",".join(f"{self.network}.{number}:7420" for number in range(2, nodes + 1))
         self.weft(
-            "init", "--name", "prod", "--agent", f"{self.network}.1:7420", "--join", others, *["--secure"] * secure
+            "init", "--name", "prod", "--agent", f"{self.network}.1:7420", "--join", others, *["--open"] * (not secure)
         )
         self.weft("pool", "set", "default", "--ec", "2+1")
         wait_until(lambda: (now := self.weft("status"))["status"] == "ok" and len(now["voters"]) == 3)

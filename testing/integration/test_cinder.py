@@ -22,7 +22,7 @@ from weft_cinder import client
 from weft_cinder.client import Json
 from weft_cinder.driver import WeftDriver
 
-HOST = {"nqn": "nqn.2014-08.org.nvmexpress:uuid:7e570000-0000-4000-8000-000000000001"}
+HOST = {"nqn": "nqn.2014-08.org.nvmexpress:uuid:7e570000-0000-4000-8000-000000000001", "ip": "127.0.0.1"}
 
 
 class TestDriver(test.TestCase):
@@ -123,6 +123,7 @@ class TestDriver(test.TestCase):
         info = self.info(volume)
         assert (info["size_bytes"], info["block_bytes"]) == (2 << 30, 512)
         assert (info["compression"], info["qos"]["max_iops"], info["allowed_hosts"]) == ("lz4", 500, [HOST["nqn"]])
+        assert [(host["proof"], host["from"]) for host in self.cluster.weft("host", "list")] == [("address", [HOST["ip"]])]
 
         assert connection["driver_volume_type"] == "nvmeof"
         (target,) = nvmeof.NVMeOFConnProps(connection["data"]).targets

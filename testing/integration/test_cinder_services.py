@@ -169,7 +169,7 @@ def test_a_repeated_detach_leaves_the_other_instance_its_access(cloud):
         wait_until(lambda: len(cloud.events("terminate_connection", volume=volume)) == 2)
     list(detaches)
     # A repetition that reaches the driver only after the attachment has gone.
-    connector = {"nqn": HOST, "host": "compute1", "mountpoint": "/dev/vdb"}
+    connector = {"nqn": HOST, "ip": "127.0.0.1", "host": "compute1", "mountpoint": "/dev/vdb"}
     cloud.act(volume, "os-terminate_connection", connector=connector)
     assert cloud.hosts(volume) == [HOST]
     wait_for_checks(cloud, volume)
@@ -197,7 +197,7 @@ def test_a_connection_without_an_attachment_leaves_an_instance_its_access(cloud)
     volume = cloud.create()
     cloud.attach(volume, HOST)
     for action in ("os-initialize_connection", "os-terminate_connection"):
-        cloud.act(volume, action, connector={"nqn": HOST})
+        cloud.act(volume, action, connector={"nqn": HOST, "ip": "127.0.0.1"})
     assert cloud.hosts(volume) == [HOST]
     refused = cloud.request(
         "POST", f"/volumes/{volume}/action", {"os-terminate_connection": {"connector": {"nqn": ".."}}}

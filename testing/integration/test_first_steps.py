@@ -35,8 +35,10 @@ def test_the_first_steps_print_what_the_page_shows(tmp_path):
     try:
         for command, shown in steps(page):
             if command.startswith("weft agent"):
-                console = re.search(r"<(http://.*?)>", page)[1]
-                assert "Weft" in requests.get(console, timeout=60).text
+                console = re.search(r"<(https://.*?)>", page)[1]
+                authority = tmp_path / "authority.pem"
+                authority.write_text(printed_by("weft security authority"))
+                assert "Weft" in requests.get(console, verify=authority, timeout=60).text
             if command.startswith(REPEATED):
                 wait_until(lambda command=command, shown=shown: matches(shown, printed_by(command)), pause=1)
             else:

@@ -4,15 +4,18 @@ import contextlib
 import glob
 import os
 import re
+import select
 import shutil
 import signal
 import subprocess
+import termios
 from pathlib import Path
 
 import pytest
 from conftest import PROGRAM, TOP, matches, run, wait_until
 
 SYSTEM = TOP / "build/debian"
+ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root", "TERM": "xterm"}
 
 
 @pytest.fixture(scope="module")
@@ -54,8 +57,28 @@ class Server:
         wait_until(lambda: self.shell("systemctl is-system-running", check=False).strip() in ("running", "degraded"))
 
     def shell(self, line, check=True):
-        environment = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root"}
-        return run("nsenter", "-a", "-t", self.init, "bash", "-ec", f"cd; {line}", check=check, env=environment).stdout
+        return run("nsenter", "-a", "-t", self.init, "bash", "-ec", f"cd; {line}", check=check, env=ENVIRONMENT).stdout
+
+    def on_terminal(self, line, secrets):
+        """Run a line, and paste the secret of each address that it asks for, at most once. Return its output."""
+        terminal, inside = os.openpty()
+        command = ["nsenter", "-a", "-t", self.init, "bash", "-ec", f"cd; {line}"]
+        options = {"stdin": inside, "stderr": inside, "stdout": subprocess.PIPE, "start_new_session": True}
+        process = subprocess.Popen(command, text=True, env=ENVIRONMENT, **options)
+        os.close(inside)
+        screen = ""
+        # The read fails when the last process has closed the terminal.
+        with contextlib.suppress(OSError):
+            while process.poll() is None:
+                if select.select([terminal], [], [], 0.1)[0]:
+                    screen += os.read(terminal, 4096).decode()
+                if asked := re.search(r"bootstrap secret of ([\d.]+):7420[^\n]*: $", screen):
+                    wait_until(lambda: not termios.tcgetattr(terminal)[3] & termios.ECHO)
+                    os.write(terminal, f"{secrets.pop(asked[1])}\n".encode())
+                    screen += "pasted"
+        os.close(terminal)
+        assert process.wait() == 0, screen
+        return process.stdout.read()
 
     def service(self, name, setting):
         return self.shell(f"systemctl show --value --property={setting} {name}").strip()
@@ -86,7 +109,10 @@ def test_the_manual_leads_from_nothing_to_a_mounted_volume(package, tmp_path):
             for line in on_each:
                 server.shell(line.replace("10.0.0.1", f"10.0.0.{number}"))
         first, second, third = servers
-        printed = "".join(first.shell(line) for line in on_first)
+        secrets = {f"10.0.0.{n}": servers[n - 1].shell("cat /etc/weft/bootstrap-secret").strip() for n in (2, 3)}
+        printed = first.on_terminal(on_first[0], secrets) + "".join(first.shell(line) for line in on_first[1:])
+        assert secrets == {}
+        assert first.shell("stat -c %a /etc/default/weft /etc/weft/bootstrap-secret").split() == ["600", "600"]
         cleanup.callback(first.shell, "weft volume unmount data /mnt/data")
         assert matches(re.search(r"```text\n(.*?)```", manual, re.S)[1], printed), printed
         first.shell("cp /usr/bin/weft /mnt/data/ && sync /mnt/data/weft")

@@ -45,7 +45,7 @@ const IMAGES: &str = "images";
 pub(super) fn configure(agents: &mut Agents, directory: &Path) -> anyhow::Result<()> {
     fs::create_dir(directory.join(IMAGES))?;
     fs::write(directory.join(BACKUP_KEY), "b5".repeat(32))?;
-    fs::write(directory.join(CLUSTER_KEYS), key(0))?;
+    weft_security::files::write_private(&directory.join(CLUSTER_KEYS), key(0).as_bytes())?;
     agents.set_key_file(&directory.join(CLUSTER_KEYS));
     let repository = RepositoryConfig {
         no_encrypt: false,

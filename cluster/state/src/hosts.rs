@@ -130,6 +130,15 @@ impl ClusterMap {
         }
     }
 
+    /// Whether `host` has no secret, and has a volume with the name and the label that the Cinder driver gives.
+    #[must_use]
+    pub fn is_of_openstack(&self, host: &Nqn) -> bool {
+        let is_of_cinder = |volume: &Volume| {
+            volume.name.starts_with("volume-") && volume.services.labels.contains_key("project")
+        };
+        !self.has_secrets(host) && self.volumes_of(host).any(is_of_cinder)
+    }
+
     /// Returns how an attached host gets a proof, or a new secret, without an interruption, as advice.
     #[must_use]
     pub fn how_to_secure(&self, host: &Nqn) -> String {
@@ -144,6 +153,10 @@ impl ClusterMap {
             .and_then(|rest| rest.rsplit_once(':'))
         {
             Some((machine, _)) => format!("run `weft host secure` on the machine {machine}, as root"),
+            None if self.is_of_openstack(host) => format!(
+                "run `weft host secure {} --from ADDRESS` with the host's addresses, because Nova cannot present a secret",
+                shell_word(&plain)
+            ),
             None if self.host_kind(host) == HostKind::Network => {
                 format!(
                     "run `weft host secure {}`, and on the host what that prints",

@@ -29,6 +29,8 @@ pub struct Remote {
     pub peer: SocketAddr,
     /// The address that the client has connected to.
     pub local: SocketAddr,
+    /// Whether the connection has TLS.
+    pub has_tls: bool,
 }
 
 /// The authenticated caller of a request.
@@ -52,6 +54,12 @@ impl Caller {
         let is_own_user = move || direct.is_some_and(|from| machine::is_own_user(from.peer, from.local));
         let is_own_user = tokio::task::spawn_blocking(is_own_user).await.unwrap_or(false);
         self.client.clone().as_proxy(!is_own_user)
+    }
+
+    /// Whether the request and its reply cross a network without TLS.
+    pub(crate) fn is_overheard(&self) -> bool {
+        self.direct
+            .is_some_and(|from| !from.has_tls && !machine::has_address(from.peer.ip()))
     }
 
     /// Returns the name of the caller's credential; `None` in an open cluster.

@@ -179,6 +179,9 @@ impl HostAttachment {
     #[must_use]
     pub fn commands_with(&self, secrets: &SecretSet) -> Vec<String> {
         let mut lines = Vec::from_iter(commands::assignments(secrets));
+        if self.proof.proof == ProofKind::Address {
+            lines.push(format!("modprobe nvme-{}", self.transport));
+        }
         if self.secrets.is_empty() || self.secrets.contains(&Kind::TlsPsk) {
             lines.extend(self.prepare.iter().chain(&self.connect).cloned());
         } else {

@@ -145,7 +145,7 @@ fn drive_and_host_lists_have_the_released_json() {
     );
     assert_eq!(
         to_json(host::host_access(&map)),
-        json!([{ "host": HOST, "volumes": ["v"] }])
+        json!([{ "host": HOST, "volumes": ["v"], "proof": "none", "from": [] }])
     );
 }
 

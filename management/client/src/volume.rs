@@ -12,6 +12,7 @@ use weft_proto::filter::FilterSpec;
 use weft_proto::nqn::Nqn;
 use weft_state::command::{NewVolume, Refusal};
 use weft_state::health::ClusterHealth;
+use weft_state::hosts::HostKind;
 use weft_state::labels::Labels;
 use weft_state::map::{Phase, Presentation, Volume};
 use weft_state::model::{Kind, Operation};
@@ -225,6 +226,9 @@ pub struct VolumeDetails {
     /// The name of the owner's node.
     #[serde(skip)]
     pub owner: Option<String>,
+    /// Whether an allowed host has a secret, which `connect` lacks.
+    #[serde(skip)]
+    pub has_host_with_secret: bool,
     /// The volume's [`connect_lines`].
     #[serde(skip)]
     pub connect: Vec<String>,
@@ -594,6 +598,10 @@ impl VolumeDetails {
             live_bytes: owners.report(volume).live_bytes,
             allocated_bytes: info.allocated_bytes,
             owner: info.owner.clone(),
+            has_host_with_secret: volume
+                .allowed_hosts
+                .iter()
+                .any(|host| map.host_kind(host) == HostKind::Network && map.has_secrets(host)),
             connect: connect_lines(map, volume),
             info,
         }

@@ -11,8 +11,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_api::Failure;
 use weft_api::request::decode_json;
-use weft_client::{Client, parse, view};
+use weft_client::{Authentication, Client, HostSpec, parse, view};
 use weft_proto::nqn::Nqn;
+use weft_state::hosts::Network;
 
 use crate::resource::{
     Link, Reply, Result, collection, identifier, link, links, member_id, not_found, resource, status,
@@ -231,6 +232,21 @@ async fn new_endpoint(call: &Call) -> Result<Reply> {
 struct NewConnection {
     volume_info: Vec<Access>,
     links: NewLinks,
+    #[serde(default)]
+    oem: Oem,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Oem {
+    weft: ChosenProof,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct ChosenProof {
+    from: Vec<Network>,
+    no_authentication: bool,
 }
 
 #[derive(Deserialize)]
@@ -262,9 +278,15 @@ async fn connect(call: &Call) -> Result<Reply> {
         .access_capabilities
         .as_ref()
         .map(|wanted| wanted.iter().any(|right| right == "Write"));
-    match (volumes::split(&connection.volume), may_write) {
+    let chosen = Authentication::chosen(new.oem.weft.from, new.oem.weft.no_authentication);
+    let spec = HostSpec {
+        authentication: chosen
+            .map_err(|_| Failure::bad_request("Oem.Weft has either From or NoAuthentication"))?,
+        ..HostSpec::from(&connection.host)
+    };
+    let attached = match (volumes::split(&connection.volume), may_write) {
         ((_, None), None | Some(true)) | ((_, Some(_)), None | Some(false)) => {
-            client.attach_host(&connection.volume, &connection.host).await?
+            client.attach_host(&connection.volume, spec).await?
         }
         _ => {
             return Err(Failure::bad_request(
@@ -272,5 +294,10 @@ async fn connect(call: &Call) -> Result<Reply> {
             ));
         }
     };
-    Ok(Reply::ensured(connection.describe(client).await?, existed))
+    let mut described = connection.describe(client).await?;
+    // The schema has no readable property for a secret.
+    if !attached.secrets.is_empty() {
+        described["Oem"] = json!({ "Weft": { "Commands": attached.commands } });
+    }
+    Ok(Reply::ensured(described, existed))
 }

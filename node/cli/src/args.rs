@@ -116,8 +116,8 @@ pub(crate) enum Command {
     /// Check the servers' kernels, limits, drives, clocks and links. The command works before `init`, and writes to no
     /// drive that holds data. Exits with 0 for ok, 1 for a warning, and 2 for an error.
     Doctor(crate::doctor::DoctorArgs),
-    /// Create a secure cluster from one running agent and the drives in its configuration, and store the first administrator's
-    /// credential under ~/.config/weft/credentials.
+    /// Create a secure cluster from one running agent and the drives in its configuration. The command stores the first
+    /// administrator's credential under ~/.config/weft/credentials.
     Init {
         /// Control address of the agent.
         #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7420", value_parser = parse_address)]

@@ -169,8 +169,12 @@ impl Session {
                 };
                 let attached = self.client.attach_host(name, spec.clone()).await?.over(transport);
                 self.output.one(&attached, |attached| {
-                    // With a secret, the whole output can be piped into the host's shell.
-                    let comment = if attached.secrets.is_empty() { "" } else { "# " };
+                    // The whole output can be piped into the shell of a host with a proof.
+                    let comment = if attached.proof.proof == ProofKind::None {
+                        ""
+                    } else {
+                        "# "
+                    };
                     format!(
                         "{comment}volume {name} attached to {}; run on that host, as root:\n{}\n",
                         attached.host,

@@ -203,7 +203,7 @@ pub(super) async fn run(
         output.note(&format!(
             "\nThe cluster has a new authority. The credential of its administrator is {}; all others have to be \
              created again, that of Prometheus with `weft metrics scrape-job`. Hosts' secrets are lost: run \
-             `weft host readmit`.\n",
+             `weft host readmit`, and then what `weft health` says.\n",
             path.display()
         ));
     }

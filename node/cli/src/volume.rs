@@ -124,7 +124,7 @@ pub(crate) enum VolumeCommand {
         /// Volume name.
         name: String,
     },
-    /// Attach a volume to an NVMe-oF host and print the `nvme connect` commands, or to a virtual machine and
+    /// Attach a volume to an NVMe-oF host and print the host's commands, or to a virtual machine and
     /// print the QEMU options.
     Attach(AttachArgs),
     /// Detach a volume from a host or a virtual machine, and close that user's connections.
@@ -752,6 +752,9 @@ fn details_text(details: &VolumeDetails) -> String {
     text += &super::salvage::salvage_text(volume);
     for line in &details.connect {
         text += &format!("{line}\n");
+    }
+    if details.has_host_with_secret {
+        text += "a host with a secret needs the lines of `weft volume attach` instead\n";
     }
     text
 }

@@ -733,6 +733,8 @@ mod tests {
         config.engine.cache_mib = 64;
         config.engine.dedup_memory_mib = 4;
         config.engine.defragment = false;
+        config.api.repositories[0].no_encrypt = true;
+        config.control_advertise = Some("server1:7420".to_owned());
         let documented: toml::Table = example.parse().unwrap();
         let fields = toml::Table::try_from(&config).unwrap();
         for (table, known) in KEYS {

@@ -508,20 +508,6 @@ impl Driver {
                     .await?;
             }
         }
-        if let Some(&node) = map
-            .nodes
-            .keys()
-            .next_back()
-            .filter(|_| map.supports(Feature::CertifiedAddresses))
-        {
-            let addresses = ["10.0.0.7", "node.example.org"].map(str::to_owned).into();
-            for command in [
-                SecurityCommand::SetAddresses { node, addresses },
-                SecurityCommand::SetPrivateMetrics(true),
-            ] {
-                self.propose(Command::Security(command)).await?.accepted()?;
-            }
-        }
         if map.supports(Feature::HostAccess) {
             for command in crate::access::commands(&map)? {
                 self.propose(command).await?.accepted()?;

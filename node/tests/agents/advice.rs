@@ -20,13 +20,14 @@ use weft_state::health::{Check, Code};
 use crate::common::binary;
 
 /// The files whose tests follow advice on real agents.
-const SOURCES: [&str; 12] = [
+const SOURCES: [&str; 13] = [
     "access.rs",
     "advice/on_agents.rs",
     "changed_drives.rs",
     "encryption.rs",
     "filters.rs",
     "fixtures.rs",
+    "host_proofs.rs",
     "host_secrets.rs",
     "managed_adapters.rs",
     "operations/transfers.rs",

@@ -27,7 +27,19 @@ fn round_trip(place: &str, environment: &[(&str, &str)]) {
     let first = cluster(folders[0].path(), 3, 128);
     let volume = volume_with(&first, "v", "32MiB", "2+1");
     write(&first, &volume, 0..64, 1);
-    assert_eq!(weft(&first, "create v --name one")["read_bytes"], 8 << 20);
+    let mut create = "create v --name one".to_owned();
+    if place.contains("s3://") {
+        let line = format!("backup {create} {place}");
+        let mut command = first.command(&Vec::from_iter(line.split(' ')));
+        let refused = command.envs(environment.iter().copied()).output().unwrap();
+        let said = String::from_utf8_lossy(&refused.stderr);
+        assert!(
+            refused.status.code() == Some(4) && said.contains("--no-encrypt"),
+            "{said}"
+        );
+        create += " --no-encrypt";
+    }
+    assert_eq!(weft(&first, &create)["read_bytes"], 8 << 20);
     write(&first, &volume, 9..10, 2);
     let second = weft(&first, "create v");
     assert_eq!(
@@ -162,7 +174,7 @@ fn an_encrypted_volume_has_encrypted_backups_and_damage_is_never_restored() {
     let folder = folder();
     let [cluster_key, key, repository] =
         ["keys", "backup.key", "repository"].map(|name| folder.path().join(name));
-    fs::write(&cluster_key, "5a".repeat(32)).unwrap();
+    crate::common::write_keys(&cluster_key, "5a".repeat(32));
     fs::write(&key, "c3".repeat(32)).unwrap();
     let mut agents = agents(folder.path(), 0, 128);
     agents.set_key_file(&cluster_key);

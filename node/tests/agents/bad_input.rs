@@ -215,7 +215,11 @@ fn an_interrupted_init_is_finished_by_the_next_one_of_that_name() {
         sentence.contains("an interrupted `weft init` has begun a cluster here"),
         "{sentence}"
     );
-    agents.weft_ok(&init("local")).unwrap();
+    let sentence = stderr(&agents.weft(&init("local")).unwrap());
+    assert!(sentence.contains("`weft init --open`"), "{sentence}");
+    agents
+        .weft_ok(&[&init("local")[..], &["--open"]].concat())
+        .unwrap();
     agents.wait_for_drives(1).unwrap();
     assert_eq!(agents.weft_json(&["status"]).unwrap()["cluster"], cluster);
 }

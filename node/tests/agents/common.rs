@@ -87,7 +87,7 @@ pub(crate) fn cluster(folder: &Path, nodes: u32, drive_mib: u64) -> Agents {
     agents
 }
 
-/// Like [`cluster`], made by `weft init --secure`.
+/// Like [`cluster`], but secure.
 pub(crate) fn secure_cluster(folder: &Path, nodes: u32, drive_mib: u64) -> Agents {
     let mut agents = agents(folder, nodes, drive_mib);
     agents.set_secure(true);
@@ -133,7 +133,10 @@ pub(crate) fn volume_with(agents: &Agents, name: &str, size: &str, ec: &str) -> 
             "--if-not-exists",
         ],
     );
-    let attached = run_setup(agents, &["volume", "attach", name, "--host", HOSTNQN]);
+    let attached = run_setup(
+        agents,
+        &["volume", "attach", name, "--host", HOSTNQN, "--no-authentication"],
+    );
     agents.wait_until_served(name).unwrap();
     attached["subnqn"].as_str().unwrap().parse().unwrap()
 }
@@ -276,10 +279,13 @@ pub(crate) fn expect_refusal(agents: &Agents, line: &str, code: i32, text: &str)
     );
 }
 
-/// Lets the test's host use a volume or `VOLUME@SNAPSHOT`.
+/// Lets the test's host use a volume or `VOLUME@SNAPSHOT`, without a proof.
 #[track_caller]
 pub(crate) fn attach(agents: &Agents, name: &str) -> Nqn {
-    let attached = run(agents, &format!("volume attach {name} --host {HOSTNQN}"));
+    let attached = run(
+        agents,
+        &format!("volume attach {name} --host {HOSTNQN} --no-authentication"),
+    );
     attached["subnqn"].as_str().unwrap().parse().unwrap()
 }
 
@@ -294,4 +300,9 @@ pub(crate) fn rewrite_config(
     change(&mut config);
     let file = folder.join(&config.name).join("agent.toml");
     fs::write(file, toml::to_string(&config).unwrap()).unwrap();
+}
+
+/// Writes a file of keys that only its owner can read.
+pub(crate) fn write_keys(file: &Path, text: impl AsRef<[u8]>) {
+    weft_security::files::write_private(file, text.as_ref()).unwrap();
 }

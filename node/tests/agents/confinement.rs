@@ -126,7 +126,15 @@ fn drives_sockets_and_hosts_stay_within_the_configuration() {
         .unwrap();
 
     let attached = agents
-        .weft_json(&["volume", "attach", "v", "--host", HOSTNQN])
+        .weft_json(&[
+            "volume",
+            "attach",
+            "v",
+            "--host",
+            HOSTNQN,
+            "--from",
+            "127.0.0.0/8",
+        ])
         .unwrap();
     let subnqn = attached["subnqn"].as_str().unwrap().parse().unwrap();
     let connect = || Controller::connect(path_options(agents.list[0].config.nvme_listen, &subnqn));
@@ -225,7 +233,7 @@ fn prometheus_and_curl_read_metrics_with_a_credential_until_it_is_revoked() {
         .wait_until("the agent knows the credential", |_| !scrape().ends_with("403"))
         .unwrap();
     assert!(scrape().contains("weft_agent_build_info{"), "{}", scrape());
-    assert!(https(&["https://weft/metrics"]).ends_with("was presented\n403"));
+    assert!(https(&["https://weft/metrics"]).ends_with("a token\n403"));
     assert_eq!(https(&["https://weft/health"]), "OK200");
     assert!(curl(&[&format!("http://{address}/metrics")]).ends_with("use https://\n400"));
 
@@ -262,7 +270,7 @@ fn prometheus_and_curl_read_metrics_with_a_credential_until_it_is_revoked() {
     agents
         .wait_until("Prometheus is refused", |_| target_has("403 Forbidden"))
         .unwrap();
-    assert!(scrape().ends_with("revoked\n403"));
+    assert!(scrape().contains("revoked\n") && scrape().ends_with("403"));
 }
 
 /// OpenSSL tries only one path through the certificates that a server sends.

@@ -1,6 +1,7 @@
 //! Encryption at rest: what the drives hold, missing keys, and rotation.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use serde_json::json;
@@ -8,7 +9,7 @@ use weft_node::local_cluster::Agents;
 use weft_state::health::Code;
 
 use crate::advice::Advice;
-use crate::common::{agents, attach, expect_refusal, folder, pattern, run, volume_with};
+use crate::common::{agents, attach, expect_refusal, folder, pattern, run, volume_with, write_keys};
 use crate::recovery::{expect, kill_all, lose_data_dir, recover, start_all, wait_for_catalogs, write};
 
 /// Whether a file below `path` has `needle`.
@@ -42,7 +43,10 @@ fn drives_hold_no_plaintext_and_a_wrong_key_locks_the_volume() {
     agents.form(3).unwrap();
     let create = "volume create secret --size 16MiB --ec 2+1 --encrypt";
     expect_refusal(&agents, create, 4, "encryption.key_file");
-    fs::write(&key_file, &old).unwrap();
+    write_keys(&key_file, &old);
+    fs::set_permissions(&key_file, fs::Permissions::from_mode(0o644)).unwrap();
+    expect_refusal(&agents, create, 4, "chmod 600");
+    write_keys(&key_file, &old);
     run(&agents, create);
     let secret = attach(&agents, "secret");
     write(&agents, &secret, 0..16, 1);
@@ -112,7 +116,7 @@ fn a_recovery_without_the_key_names_the_locked_volumes() {
     let key_file = folder.path().join("keys");
     let mut agents = agents(folder.path(), 0, 96);
     agents.set_key_file(&key_file);
-    fs::write(&key_file, "5a".repeat(32)).unwrap();
+    write_keys(&key_file, "5a".repeat(32));
     (0..3).for_each(|_| _ = agents.add().unwrap());
     agents.form(3).unwrap();
     run(&agents, "volume create secret --size 16MiB --ec 2+1 --encrypt");

@@ -47,7 +47,7 @@ fn try_connect(agents: &Agents, node: usize, subnqn: &Nqn, keys: Option<&Keys>) 
 }
 
 /// Waits until every node answers a Connect as `expected` says.
-fn expect_connects(
+pub(crate) fn expect_connects(
     agents: &Agents,
     subnqn: &Nqn,
     keys: Option<&Keys>,
@@ -61,7 +61,7 @@ fn expect_connects(
         .unwrap();
 }
 
-async fn path(agents: &Agents, node: usize, subnqn: &Nqn, keys: &Keys) -> Device {
+pub(crate) async fn path(agents: &Agents, node: usize, subnqn: &Nqn, keys: &Keys) -> Device {
     let address = agents.list[node].config.nvme_listen;
     let mut connect = path_options(address, subnqn);
     connect.keyring = Some(Keyring::fixed(vec![keys.clone()]));
@@ -83,7 +83,7 @@ fn fails(agents: &Agents, arguments: &[&str], code: i32, message: &str) {
 }
 
 /// Asserts that no secret is in logs, on drives, or in the output of other commands.
-fn expect_no_leak(agents: &Agents) {
+pub(crate) fn expect_no_leak(agents: &Agents) {
     let mut texts = Vec::from_iter(
         agents
             .list

@@ -34,7 +34,7 @@ fn key_file(folder: &Path) -> PathBuf {
 /// Returns a cluster with a key, the repository `nas`, and the 2+1 pools `default` on QLC and `other` on SCM.
 fn site(folder: &Path, nodes: usize, is_secure: bool) -> Agents {
     let mut agents = agents(folder, 0, 256);
-    fs::write(key_file(folder), "5a".repeat(32)).unwrap();
+    crate::common::write_keys(&key_file(folder), "5a".repeat(32));
     agents.set_key_file(&key_file(folder));
     agents.set_secure(is_secure);
     agents.set_drives(2);

@@ -29,7 +29,7 @@ fn sites(directory: &Path, is_secure: bool) -> [Agents; 2] {
         let peer = NAMES[1 - site];
         let addresses = sites[1 - site].first_control_addresses(1);
         let keys = directory.join(format!("{}.keys", NAMES[site]));
-        fs::write(&keys, format!("c{site}").repeat(32)).unwrap();
+        crate::common::write_keys(&keys, format!("c{site}").repeat(32));
         let agents = &mut sites[site];
         agents.add_peer(
             peer,

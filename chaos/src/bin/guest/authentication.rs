@@ -61,10 +61,25 @@ fn secret_files(folder: &Path, [host, controller]: [&str; 2]) -> anyhow::Result<
     ])
 }
 
-/// Attaches the volume, and returns the printed command for the first agent, which the guest reaches as 10.0.2.2.
+/// Attaches the volume, and returns the `nvme connect` command for the first agent, which the guest reaches as 10.0.2.2.
 fn connect_line(agents: &Agents, number: usize) -> anyhow::Result<String> {
     let (nqn, options) = host(number);
-    let printed = agents.weft_ok(&["volume", "attach", "disk", "--host", &nqn])?;
+    let attached = agents.weft_json(&["volume", "attach", "disk", "--host", &nqn])?;
+    let secrets = agents.weft_json(&["host", "secret", "show", &nqn])?;
+    let mut printed = Vec::from_iter(
+        attached["connect"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str),
+    )
+    .join("\n");
+    for (variable, kind) in [
+        ("\"$DHCHAP_SECRET\"", "host"),
+        ("\"$DHCHAP_CTRL_SECRET\"", "controller"),
+    ] {
+        printed = printed.replace(variable, secrets["secrets"][kind].as_str().unwrap_or_default());
+    }
     let line = printed.lines().find(|line| line.contains("-a 127.0.0.1 "));
     let line = line
         .context("a command for the first agent")?

@@ -27,7 +27,7 @@ const DRIVES: [Nvme; 9] = [
     Nvme::plain("blank"),
 ];
 
-const FUNCTIONS: [&str; 7] = [
+const FUNCTIONS: [&str; 8] = [
     "export HOME=/root SYSTEMD_PAGER=cat SYSTEMD_COLORS=0 DEBIAN_FRONTEND=noninteractive; cd /root; udevadm settle",
     "node() { readlink -f /dev/disk/by-id/nvme-QEMU_NVMe_Ctrl_$1; }",
     "all_online() { [ $(weft drive list | grep -c ' online[ ,]') = 7 ]; }",
@@ -35,6 +35,9 @@ const FUNCTIONS: [&str; 7] = [
     "job() { fio --name=v --filename=/mnt/data/$1 --direct=1 --ioengine=io_uring --iodepth=32 --rw=randwrite --bsrange=4k-256k --size=12m \
      --verify=crc32c --verify_fatal=1 --verify_state_save=0 $2 > /tmp/fio.$1 2>&1 || { cat /tmp/fio.$1; false; }; }",
     "kernel_is_quiet() { ! dmesg | grep -iE 'guard|protection error|ref tag|i/o error|BUG:|Oops'; }",
+    // Runs a command on a terminal, and pastes the secret that all three servers have here.
+    "pasting() { : > screen; { wait_for grep -q 'bootstrap secret of' screen; sleep 1; echo $(cat /etc/weft/bootstrap-secret); \
+     wait_for grep -q 'Script done' screen; } | script -efc \"$1\" screen; }",
     "checksums() { md5sum $(node foreign) $(node blank) | cut -d' ' -f1; }",
 ];
 
@@ -149,7 +152,7 @@ fn install(guest: &mut Shell) -> anyhow::Result<()> {
     guest.run("ip link set v3 mtu 9000 && for n in 2 3; do ip -n s$n link set eth0 gso_max_segs 1; done")?;
     expect(
         guest,
-        &format!("{doctor} --no-bandwidth; test $? = 2"),
+        &format!("pasting '{doctor} --no-bandwidth'; test $? = 2"),
         "gets small frames, and no large ones",
     )?;
     guest.run("for n in 2 3; do ip -n s$n link set eth0 mtu 1500; ip link set v$n mtu 1500; done")?;
@@ -163,8 +166,9 @@ fn install(guest: &mut Shell) -> anyhow::Result<()> {
     guest.run("for drive in plain cached native4k short; do weft drive add --agent 10.0.0.1:7420 --path $(node $drive) || exit; done")?;
     guest.run("wait_for all_online && ! grep '\"/dev/nvme' /var/lib/weft/drives.json")?;
     guest.run(&guide_line("sudo weft volume create")?.replace("100GiB", "256MiB"))?;
+    guest.run(&(guide_line("sudo weft volume mount")? + " --persistent"))?;
     guest
-        .run(&(guide_line("sudo weft volume mount")? + " --persistent"))
+        .run("weft host list | grep -E ':id-.* (from|secret)' && test $(stat -c %a /etc/default/weft) = 600")
         .map(drop)
 }
 

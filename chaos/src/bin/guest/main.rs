@@ -16,6 +16,7 @@
 //! - `tls`: the Linux kernel as a host with a right, a wrong and no pre-shared key.
 //! - `tls-keys`: the printed commands, `weft volume mount` and the manual's rotation, through restarts of the agents.
 //! - `paths`: the paths of `weft volume mount` while nodes come and go.
+//! - `proofs`: hosts get a secret or an address under I/O, connect by the printed lines, and reconnect as after a reboot.
 //! - `power`: a server with systemd that mounts its own volumes is shut down, and loses its power.
 //! - `adapter`, `migration`: guests of `weft adapter` under fio with verify, through faults, an upgrade and a live
 //!   migration.
@@ -75,7 +76,7 @@ const GUEST_HOSTNQN: &str = "nqn.2014-08.org.nvmexpress:uuid:6b1f2c3d-0000-4000-
 type Test = fn(&Path) -> anyhow::Result<()>;
 
 /// The name, title and function of each test. The longest tests come first, so that none is left to run alone at the end.
-const TESTS: [(&str, &str, Test); 28] = [
+const TESTS: [(&str, &str, Test); 29] = [
     ("debian", "the package on Debian 12", debian::test),
     ("zns", "ZNS drives with zones of a real size", zoned::zns),
     ("null-blk", "small zones that fill up", zoned::null_blk),
@@ -89,6 +90,7 @@ const TESTS: [(&str, &str, Test); 28] = [
     ),
     ("iscsi", "iSCSI LUNs as drives", iscsi::test),
     ("paths", "paths that follow the cluster", network::paths),
+    ("proofs", "hosts that prove who they are", network::proofs),
     (
         "multipath",
         "the Linux kernel with several paths, owners stopped and resumed",

@@ -15,7 +15,7 @@ use weft_node::config::{EngineConfig, FabricConfig};
 use weft_node::local_cluster::{Agents, Options};
 
 /// The tests that need the namespace.
-pub(super) const TESTS: [&str; 4] = ["csi", "map", "paths", "tls-keys"];
+pub(super) const TESTS: [&str; 5] = ["csi", "map", "paths", "proofs", "tls-keys"];
 
 const INSIDE: &str = "WEFT_TEST_IN_NAMESPACE";
 
@@ -64,6 +64,10 @@ fn execute(agents: &mut Agents, request: &str) -> anyhow::Result<String> {
             return Ok(std::fs::read_to_string(
                 agents.list[index(agents, node)?].log_path(),
             )?);
+        }
+        ["credential"] => {
+            let administrator = agents.identity().credentials().pop();
+            return Ok(administrator.context("the cluster is open")?.to_pem());
         }
         ["owner", volume] => return Ok(agents.list[agents.owner(volume)?].config.name.clone()),
         ["served", volume] => agents.wait_until_served(volume)?,
@@ -125,9 +129,17 @@ pub(super) fn run(script: &str, program: &Path, agents: &mut Agents) -> anyhow::
     }
 }
 
-pub(super) fn paths(program: &Path) -> anyhow::Result<()> {
+fn run_with_three_nodes(script: &str, program: &Path) -> anyhow::Result<()> {
     let folder = tempfile::tempdir()?;
     let mut agents = agents(program, folder.path());
     form(&mut agents, 3)?;
-    run("paths.sh", program, &mut agents)
+    run(script, program, &mut agents)
+}
+
+pub(super) fn paths(program: &Path) -> anyhow::Result<()> {
+    run_with_three_nodes("paths.sh", program)
+}
+
+pub(super) fn proofs(program: &Path) -> anyhow::Result<()> {
+    run_with_three_nodes("proofs.sh", program)
 }

@@ -95,7 +95,10 @@ impl Sites {
                 namespaces: hosts.iter().skip(site * NODES).take(NODES).cloned().collect(),
             };
             let mut cluster = Agents::new(&folder, options)?;
-            fs::write(folder.join("cluster.keys"), format!("c{site}").repeat(32))?;
+            weft_security::files::write_private(
+                &folder.join("cluster.keys"),
+                format!("c{site}").repeat(32).as_bytes(),
+            )?;
             cluster.set_key_file(&folder.join("cluster.keys"));
             cluster.set_secure(true);
             cluster.set_transport(settings.transport);

@@ -58,7 +58,9 @@ pub(super) fn check(state: &ClusterState, unix_now: u64, found: &mut Findings) {
             let certificate = grant.holder.certificate.as_ref();
             let revoke = format!("`weft credential revoke {name}`");
             let action = if grant.renews && certificate.is_some_and(|own| !own.is_expired(unix_now)) {
-                format!("run `weft credential renew` with {name} while it is valid, or {revoke}")
+                format!(
+                    "while {name} is valid, use its token or run `weft credential renew` with its file; or run {revoke}"
+                )
             } else {
                 format!(
                     "{name} cannot be renewed; run {revoke}, and give its users a new credential if they need one"

@@ -135,7 +135,8 @@ impl ClusterMap {
         self.supports(crate::Feature::HostProofs) && self.security.phase == Phase::Required
     }
 
-    /// Whether [`ProofCommand::Readmit`] lets `host` in again. A host with a TLS key would not connect without that key.
+    /// Whether [`ProofCommand::Readmit`] lets `host` in again. A host with a TLS key would not connect without that key, and
+    /// an adapter not without its secrets.
     #[must_use]
     pub fn can_readmit(&self, host: &Nqn) -> bool {
         let status = self.secrets.get(&Holder::Host(host.clone()));
@@ -144,7 +145,9 @@ impl ClusterMap {
         });
         let record = self.hosts.get(host);
         let has_addresses = record.is_some_and(|record| !record.seen.is_empty() || !record.from.is_empty());
-        is_lost && (has_addresses || host.keyed_suffix().is_some())
+        is_lost
+            && self.host_kind(host) == HostKind::Network
+            && (has_addresses || host.keyed_suffix().is_some())
     }
 
     /// Checks that a volume of `pool` does not come within reach of the volume operator that has created `host`.

@@ -183,7 +183,7 @@ fn an_attachment_without_a_secret_stays_and_gets_one_unless_it_was_detached() {
 #[test]
 fn adapters_count_neither_against_the_limit_on_secrets_nor_in_labels() {
     let (mut cluster, volume, _) = cluster();
-    cluster.state.map.level = Level::MAX;
+    cluster.state.map.level = Level(8);
     for number in 0..=HOLDERS_MAX {
         let host = own_name(&cluster, &format!("adapter:a:{number}"));
         assert_eq!(
@@ -196,6 +196,14 @@ fn adapters_count_neither_against_the_limit_on_secrets_nor_in_labels() {
     assert_eq!(Catalog::of(map, None).unwrap().authentication.len(), 1);
     let record = VolumeRecord::in_map(map, &map.volumes[&volume]);
     assert_eq!(record.authentication.len(), HOLDERS_MAX + 1);
+    cluster.state.map.level = Level::MAX;
+    assert_eq!(
+        Catalog::of(&cluster.state.map, None)
+            .unwrap()
+            .authentication
+            .len(),
+        0
+    );
 }
 
 #[test]
@@ -207,7 +215,7 @@ fn requiring_secrets_locks_no_attached_host_out() {
     cluster.accept(allow(volume, &host));
     let (severity, action) = check(&cluster, "host_without_secret").unwrap();
     assert!(
-        severity == Severity::Note && action.contains("generate 'nqn.a b'`"),
+        severity == Severity::Warning && action.contains("secure 'nqn.a b'`"),
         "{action}"
     );
     assert!(cluster.refuse(require(true)).to_string().contains("nqn.a b"));

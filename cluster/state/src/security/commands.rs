@@ -282,6 +282,10 @@ impl ClusterState {
                 trust.has_private_metrics = self.map.supports(Feature::PrivateMetrics);
             }
             None if trust.phase < Phase::Required => {}
+            Some(_) if trust.phase < Phase::Required => {
+                let reason = "it has served as an open cluster; finish it with `weft init --open`, and then run `weft security enable`";
+                return Err(invalid("cluster", reason));
+            }
             _ => return Err(invalid("cluster", "it is secure already")),
         }
         trust.credentials.clear();

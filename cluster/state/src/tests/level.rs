@@ -179,7 +179,7 @@ fn from_level_3_on_a_node_changes_its_control_address_only_while_it_is_down() {
 #[test]
 fn each_feature_keeps_its_released_level() {
     use crate::Feature::{self, *};
-    let released: [(u32, &[Feature]); 8] = [
+    let released: [(u32, &[Feature]); 9] = [
         (1, &[Constants, EnvelopeV2]),
         (
             2,
@@ -278,6 +278,10 @@ fn each_feature_keeps_its_released_level() {
                 FairHistory,
                 Replication,
             ],
+        ),
+        (
+            9,
+            &[HostProofs, ExposedSecrets, PrivateMetrics, CertifiedAddresses],
         ),
     ];
     for &feature in Feature::ALL {

@@ -1,5 +1,6 @@
 //! The cluster as a whole: its creation, state, history, settings and upgrades.
 
+use axum::http::StatusCode;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_client::{
@@ -189,6 +190,13 @@ async fn init(call: Call, new: NewCluster) -> Result<Created<CreatedCluster>> {
     // The other agent does not know this cluster's roles, and would obey any caller.
     if call.caller.credential.is_some() {
         call.caller.require_administrator("create a cluster").await?;
+    }
+    if new.secure != Some(false) && call.caller.is_overheard() {
+        return Err(Failure::new(
+            StatusCode::FORBIDDEN,
+            "access denied: the reply would carry the administrator's key without TLS; send this request on the agent's \
+             server, set api.certificate_file, or run `weft init`",
+        ));
     }
     let client = bootstrap_client(&call, new.bootstrap_secret).await?;
     let defaults = InitSpec::new(&new.name.0);

@@ -1,6 +1,6 @@
 //! What hosts have to prove, and how that changes while they are connected.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -123,8 +123,8 @@ impl std::fmt::Display for HostProof {
 pub struct HostConnections {
     /// Where they come from.
     pub addresses: BTreeSet<IpAddr>,
-    /// The age of the oldest one, if there is any.
-    pub oldest: Option<Duration>,
+    /// Their numbers. An agent gives each connection a higher one than the last.
+    pub numbers: BTreeSet<u64>,
 }
 
 /// A connected host that is being given a secret. [`Client::finish_securing`] requires the secret.
@@ -136,11 +136,9 @@ pub struct Securing {
     pub commands: Vec<String>,
     #[serde(skip)]
     secret: Secret,
+    /// The number of the host's latest connection at the beginning, for each node to which the host was connected.
     #[serde(skip)]
-    began: Instant,
-    /// The nodes to which the host was connected at the beginning.
-    #[serde(skip)]
-    nodes: Vec<String>,
+    latest: BTreeMap<String, u64>,
     /// Whether the host has a secret that stays valid until the end.
     #[serde(skip)]
     is_rotation: bool,
@@ -245,6 +243,10 @@ impl Client {
             return Err(Error::refused(format!("Weft itself connects host {host}"))
                 .with_hint(map.how_to_secure(host)));
         }
+        if map.is_of_openstack(host) {
+            return Err(Error::refused(format!("host {host} has volumes of OpenStack"))
+                .with_hint(map.how_to_secure(host)));
+        }
         let status = map.secrets.get(&Holder::Host(host.clone()));
         if status.is_some_and(|status| status.required.kinds != [Kind::Host].into()) {
             return Err(
@@ -253,12 +255,9 @@ impl Client {
             );
         }
         let connections = self.host_connections(&map, host).await?.into_iter();
-        let nodes = Vec::from_iter(
-            connections
-                .filter(|(_, found)| found.oldest.is_some())
-                .map(|(node, _)| node),
-        );
-        if nodes.is_empty() {
+        let latest =
+            BTreeMap::from_iter(connections.filter_map(|(node, found)| Some((node, *found.numbers.last()?))));
+        if latest.is_empty() {
             let shown = weft_state::names::shell_word(&host.to_string());
             return Err(Error::refused(format!("host {host} is not connected, so nothing would show that it has the secret"))
                 .with_hint(format!(
@@ -283,8 +282,7 @@ impl Client {
             host: host.clone(),
             commands: lines,
             secret,
-            began: Instant::now(),
-            nodes,
+            latest,
             is_rotation,
         })
     }
@@ -294,25 +292,24 @@ impl Client {
     /// # Errors
     /// `Refused` after `timeout`, or if a path was lost meanwhile. The host can then connect as before.
     pub async fn finish_securing(&self, securing: Securing, timeout: Duration) -> Result<HostProof> {
-        let Securing { host, began, .. } = &securing;
+        let (Securing { host, latest, .. }, began) = (&securing, Instant::now());
         let unfinished = |reason: String| {
             Error::refused(format!("{reason}, so host {host} can still connect as before"))
                 .with_hint("run this command again, and on the host what it prints")
         };
         let map = self.map_without_volumes().await?;
         loop {
-            let asked_after = began.elapsed();
             let connections = self.host_connections(&map, host).await?;
             // The commands open each new path beside the old one. A path that was lost comes back without the secret.
             let has_lost_path = |(node, found): &&(String, HostConnections)| {
-                found.oldest.is_none() && securing.nodes.contains(node)
+                found.numbers.is_empty() && latest.contains_key(node)
             };
             if let Some((node, _)) = connections.iter().find(has_lost_path) {
                 return Err(unfinished(format!("the host has lost its path to node {node}")));
             }
             if connections
                 .iter()
-                .all(|(_, found)| found.oldest < Some(asked_after))
+                .all(|(node, found)| found.numbers.iter().all(|number| Some(number) > latest.get(node)))
             {
                 break;
             }

@@ -107,6 +107,7 @@ async fn add_remote(ConnectInfo(peer): ConnectInfo<HttpPeer>, mut request: Reque
     request.extensions_mut().insert(Remote {
         peer: peer.address,
         local: peer.local,
+        has_tls: peer.has_tls,
     });
     request
 }

@@ -96,7 +96,8 @@ impl ControlPlane {
         let mut cluster = new_cluster(cluster_name.clone(), u8::try_from(voters)?);
         let is_bootstrapped = service.is_initialized().await?;
         if !is_bootstrapped {
-            self.check_drives(&cluster, force).await?;
+            self.check_drives(&cluster, administrator.is_none(), force)
+                .await?;
         }
         let first = self.new_node(0);
         let bootstrapped = service.bootstrap(cluster.clone(), first.clone()).await;
@@ -118,7 +119,8 @@ impl ControlPlane {
             bootstrapped.context("bootstrap the metadata service")?;
         }
         if is_bootstrapped {
-            self.check_drives(&cluster, force).await?;
+            self.check_drives(&cluster, administrator.is_none(), force)
+                .await?;
         }
         self.begin_security(service, administrator).await?;
         self.serve_control(Some(service))?;
@@ -203,7 +205,8 @@ impl ControlPlane {
                 known.control_address
             );
         }
-        self.check_drives(&cluster, request.force).await?;
+        self.check_drives(&cluster, token.is_none(), request.force)
+            .await?;
         self.expect_no_awaited_drive(&map, request.force).await?;
         // A new Raft member ID: if an earlier node had this name, its votes and acknowledgements are lost and must not
         // count for this one.

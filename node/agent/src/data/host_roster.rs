@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::watch;
 use weft_client::HostConnections;
@@ -20,8 +20,8 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 struct Table {
-    /// When each connection of each host was made, by the host's address and the connection's number.
-    open: BTreeMap<Nqn, BTreeMap<(IpAddr, u64), Instant>>,
+    /// The address and the number of each connection of each host.
+    open: BTreeMap<Nqn, BTreeSet<(IpAddr, u64)>>,
     /// The addresses of connections that have proved a secret, until the map has them.
     unreported: BTreeSet<(Nqn, Network)>,
     count: u64,
@@ -47,11 +47,7 @@ impl Roster {
         let mut table = self.table();
         table.count += 1;
         let key = (peer.ip().to_canonical(), table.count);
-        table
-            .open
-            .entry(host.clone())
-            .or_default()
-            .insert(key, Instant::now());
+        table.open.entry(host.clone()).or_default().insert(key);
         if has_proved_secret {
             table.unreported.insert((host.clone(), peer.ip().into()));
         }
@@ -66,8 +62,8 @@ impl Roster {
         let table = self.table();
         let open = table.open.get(host).into_iter().flatten();
         HostConnections {
-            addresses: open.clone().map(|((address, _), _)| *address).collect(),
-            oldest: open.map(|(_, since)| since.elapsed()).max(),
+            addresses: open.clone().map(|(address, _)| *address).collect(),
+            numbers: open.map(|(_, number)| *number).collect(),
         }
     }
 

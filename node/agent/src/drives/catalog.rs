@@ -81,9 +81,9 @@ impl LocalDrive {
         let catalog = label.as_ref().ok().and_then(|found| catalog_in(&found.label));
         ensure!(
             catalog.is_none_or(|catalog| !catalog.is_secure),
-            "drive {} has the label of a secure cluster, and this agent is in an open cluster, which anybody can call; to \
-             get the drive's data, stop the agent, move its data_dir away, and run `weft join` or `weft recover`; to reuse \
-             the drive, erase it on its server first, as with `blkdiscard --zeroout`",
+            "drive {} has the label of a secure cluster, and anybody could read it in an open cluster; to get the drive's \
+             data, run `weft join` or `weft recover` for an agent with an empty data_dir; to reuse the drive, erase it on \
+             its server first, as with `blkdiscard --zeroout`",
             self.path.display()
         );
         Ok(())

@@ -66,10 +66,19 @@ pub(super) struct Candidate {
 
 impl ControlPlane {
     /// Checks that `cluster` can use every open drive. Writes nothing.
-    pub(crate) async fn check_drives(&self, cluster: &Cluster, force: bool) -> anyhow::Result<()> {
+    pub(crate) async fn check_drives(
+        &self,
+        cluster: &Cluster,
+        is_open: bool,
+        force: bool,
+    ) -> anyhow::Result<()> {
         let cluster = cluster.clone();
         self.data
             .call(async move |state| {
+                // `force` would replace only the label, and anybody could read the rest.
+                if is_open {
+                    state.expect_no_secure_label()?;
+                }
                 let drives = state.drives.borrow().clone();
                 for drive in drives {
                     let path = drive.path.clone();

@@ -226,6 +226,7 @@ fn an_appended_key_rotates_nothing_and_a_removed_key_is_missed_before_a_restart(
         )
         .unwrap()
     };
+    crate::common::write_keys(&file, "");
     set_keys(&["a1"]);
     let mut agents = agents(directory.path(), 0, 128);
     agents.set_key_file(&file);

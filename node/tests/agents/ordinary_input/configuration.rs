@@ -88,7 +88,7 @@ fn an_agent_serves_under_advertised_names_and_finds_its_data() {
     };
     let run = |line: &str| ask(line, &|_| true);
     run(&format!(
-        "init --agent localhost:{control} --name Prod_1 --voters 1"
+        "init --agent localhost:{control} --name Prod_1 --voters 1 --open"
     ));
     let node = run(&format!("node show {name}"));
     assert_eq!(node["info"]["control_address"], format!("localhost:{control}"));
@@ -175,7 +175,7 @@ fn a_check_tells_an_invalid_file_from_an_unprepared_machine() {
     );
     assert!(!result.to_string().contains("hidden"), "{result}");
     for (lines, hint) in [
-        ("metrics_security = 'ssl'", "expected one of `none`, `tls`"),
+        ("metrics_security = 'ssl'", "expected one of `auto`, `none`"),
         ("metrics_listen = '0.0.0.0:7420'", "the same port"),
         ("[[drive]]\npath = 'd'\n[[drive]]\npath = './d'", "listed twice"),
         ("rakc = 'r'", "did you mean `rack`"),

@@ -160,10 +160,11 @@ fn a_host_whose_secret_was_lost_is_readmitted_from_where_it_has_proved_that_secr
     cluster.accept(attach(volume, secret("one"), None));
     assert_eq!(cluster.accept(ProofCommand::Readmit.into()), Reply::Unchanged);
     cluster.accept(ProofCommand::Seen(vec![(host(), "10.0.0.1".parse().unwrap())]).into());
-    let status = &cluster.state.map.secrets[&Holder::Host(host())];
-    cluster
-        .state
-        .restore_requirements([(Holder::Host(host()), status.required.clone())].into());
+    let holder = Holder::Host(host());
+    let required = cluster.state.map.secrets[&holder].required.clone();
+    cluster.state.drop_secrets(&holder);
+    cluster.state.restore_requirements([(holder, required)].into());
+    cluster.state.map_changed();
     assert!(cluster.state.map.can_readmit(&host()));
     cluster.accept(ProofCommand::Readmit.into());
     assert!(
