@@ -5,7 +5,7 @@ NQN=$(cat /etc/nvme/hostnqn)
 FROM="--from 192.0.2.0/24"
 PROOF=address
 if grep -q nvme_auth_negotiate /proc/kallsyms; then FROM='' PROOF=secret; fi
-proofs() { weft --json host list | sed -n 's/.*"proof": "\(.*\)".*/\1/p' | xargs; }
+proofs() { weft --json host list | grep -o '"proof": *"[a-z]*' | cut -d'"' -f4 | xargs; }
 works() { dd if=/dev/urandom of="/tmp/$1" bs=64k count=2 && dd if="/tmp/$1" of="$2" bs=64k oflag=direct && dd if="$2" bs=64k count=2 iflag=direct | cmp - "/tmp/$1"; } 2> /dev/null
 load() { until [ -e /tmp/stop ]; do works "$1" "$2" || touch /tmp/failed; done; }
 are_back() { for volume in "$@"; do wait_for has_paths "$volume" "1 2 3"; done; }

@@ -12,8 +12,18 @@ const LOOKUPS_MAX: usize = 3;
 pub fn has_address(address: IpAddr) -> bool {
     let address = address.to_canonical();
     // A successful bind would prove nothing where `ip_nonlocal_bind` is set, as it is for keepalived.
-    let is_listed = |interfaces: Vec<if_addrs::Interface>| interfaces.iter().any(|own| own.ip() == address);
+    let is_listed = |interfaces: Vec<if_addrs::Interface>| interfaces.iter().any(|own| covers(own, address));
     address.is_loopback() || if_addrs::get_if_addrs().is_ok_and(is_listed)
+}
+
+/// On the loopback interface, Linux takes the whole network of an address for its own.
+fn covers(interface: &if_addrs::Interface, address: IpAddr) -> bool {
+    match (&interface.addr, address) {
+        (if_addrs::IfAddr::V4(own), IpAddr::V4(address)) if interface.name == "lo" => {
+            own.ip & own.netmask == address & own.netmask
+        }
+        _ => interface.ip() == address,
+    }
 }
 
 /// Returns the addresses from which this machine can reach other machines.
