@@ -53,7 +53,9 @@ disconnect old
 disconnect new
 if [ -z "$FROM" ]; then
   mv /etc/nvme/config.json /tmp/
-  ! weft --json volume attach new --host "$NQN" | grep -m1 -o 'nvme connect .* -l -1' | sh || fail "the name was enough"
+  subnqn=$(weft volume show new | grep -m1 -o 'nqn[^ ]*:volume:new')
+  nvme connect -t tcp -a 192.0.2.1 -s 4420 -n "$subnqn" && fail "the name was enough"
+  ask log n1 | grep -q 'did not complete authentication'
   mv /tmp/config.json /etc/nvme/
 fi
 for node in 1 2; do

@@ -46,7 +46,8 @@ pub struct DiscoveryEntry {
     pub adrfam: u8,
     /// Subsystem Type; see [`subtype`].
     pub subtype: u8,
-    /// Transport Requirements; bits 1:0 secure channel, 2 is not required.
+    /// Transport Requirements; bits 1:0 secure channel. Zero is "not specified". Debian 12's nvme-cli asks for TLS at 2,
+    /// "not required", too (libnvme 1.3, `nvmf_connect_disc_entry`).
     pub treq: u8,
     /// Port ID.
     pub portid: U16,
@@ -103,7 +104,6 @@ impl DiscoveryEntry {
         entry.trtype = TRTYPE_TCP;
         entry.adrfam = if address.is_ipv4() { 1 } else { 2 };
         entry.subtype = subtype::NVM;
-        entry.treq = 2;
         entry.portid = U16::new(portid);
         entry.cntlid = U16::new(0xffff);
         entry.asqsz = U16::new(32);
