@@ -38,8 +38,10 @@ wait
 [ ! -e /tmp/failed ] || fail "I/O has failed"
 
 step "a further volume connects by the printed lines, and another mapping by itself"
+# As an operator who may not read the secret, which the host has stored.
+weft credential create operator --role volume-operator --pool default --out /tmp/operator.pem
 # shellcheck disable=SC2086
-weft volume attach new --host "$NQN" $FROM | sh
+weft --credential /tmp/operator.pem volume attach new --host "$NQN" $FROM | sh
 weft volume map later
 are_back new later
 works new "$(disk new)" && works later /dev/weft/later || fail "a new volume does not work"

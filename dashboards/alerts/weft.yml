@@ -549,7 +549,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "a removed node has known the secret of {{ $labels.subject }}"
+          summary: "a removed node or a revoked credential has known the secret of {{ $labels.subject }}"
           runbook: "docs/operating/alerts.md#weftsecretexposed"
       - alert: WeftAccessDenied
         expr: "sum by (port) (increase(weft_access_denied_total{reason!=\"not_known_yet\"}[10m])) > 20"
@@ -583,7 +583,7 @@ groups:
           summary: "the former secrets of {{ $labels.subject }} are still valid a day after a rotation began"
           runbook: "docs/operating/alerts.md#weftsecretrotationunfinished"
       - alert: WeftHostWithoutSecret
-        expr: "max by (subject) (weft_health_check{code=~\"adapter_without_secret|host_without_secret\", severity!=\"note\"})"
+        expr: "max by (subject) (weft_health_check{code=~\"adapter_without_secret|host_readmitted|host_without_secret\", severity!=\"note\"})"
         for: 1h
         labels:
           severity: warning

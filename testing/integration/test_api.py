@@ -42,7 +42,7 @@ def test_the_certificate_of_a_node_passes_strict_verification(cluster):
     cluster.form()
     context = ssl.create_default_context(cafile=cluster.authority)
     context.verify_flags |= ssl.VERIFY_X509_STRICT
-    with context.wrap_socket(socket.create_connection(("127.0.1.2", 8420)), server_hostname="weft") as connection:
+    with context.wrap_socket(socket.create_connection(("127.0.1.2", 8420)), server_hostname="127.0.1.2") as connection:
         assert ("DNS", "weft") in connection.getpeercert()["subjectAltName"]
 
 

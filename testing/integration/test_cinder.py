@@ -101,7 +101,7 @@ class TestDriver(test.TestCase):
     def test_wrong_settings_are_named(self):
         for changes, named in [
             ({"token": "wrong"}, "access denied"),
-            ({"tls_server_name": "other"}, "'other' doesn't match 'weft'"),
+            ({"tls_server_name": "other"}, "'other' doesn't match either of 'weft'"),
             ({"api_urls": ["http://127.0.1.1:8420"]}, "use https://"),
             ({"pool": "other"}, "pool `other` not found"),
         ]:

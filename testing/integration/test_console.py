@@ -107,7 +107,7 @@ def test_an_operator_signs_in_and_manages_a_volume(cluster, page):
     submit(page, "Clone", name="copy")
     submit(page, "Grow", size="2GiB")
     submit(page, "Attach", host=f" {HOSTILE} ")
-    expect(page.locator("dialog pre")).to_contain_text("nvme connect -t tcp -a 127.0.1.")
+    expect(page.locator("dialog pre")).to_contain_text("transport=tcp,traddr=127.0.1.")
     page.get_by_role("button", name="Close").click()
     info = cluster.weft("volume", "show", "db")["info"]
     assert (info["size_bytes"], info["snapshots"], info["allowed_hosts"]) == (2 << 30, 1, [HOSTILE])

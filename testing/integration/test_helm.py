@@ -131,9 +131,20 @@ def test_only_a_secure_cluster_of_the_charts_own_agents_is_formed():
     assert "--form=prod" in render("operator.clusterName=prod")
     for values in ["operator.formCluster=false", "cluster={10.0.0.1:7420}", "credentialSecret="]:
         rendered = render(values)
-        assert "component: operator" in rendered and "--form" not in rendered and "bootstrap" not in rendered
+        assert "component: operator" in rendered and "--form" not in rendered
+        assert "--bootstrap-secret-file" in rendered
     for values in ["operator.enabled=false", "agent.enabled=false,cluster={10.0.0.1:7420}"]:
         assert "component: operator" not in render(values)
+
+
+def test_the_prometheus_operator_gets_a_monitor_with_the_token_if_it_is_installed():
+    def has_monitor(*options):
+        rendered = run("helm", "template", "weft", CHART, *IMAGES, *options).stdout
+        return "kind: ServiceMonitor" in rendered and "{name: weft-metrics, key: token}" in rendered
+
+    installed = "--api-versions=monitoring.coreos.com/v1/ServiceMonitor"
+    assert has_monitor(installed)
+    assert not has_monitor() and not has_monitor(installed, "--set=agent.serviceMonitor=false")
 
 
 def test_group_snapshots_have_their_feature_gate_class_and_rights():

@@ -3,14 +3,16 @@
 import json
 import random
 import shutil
+import ssl
 import subprocess
 import time
+import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from conftest import PROGRAM, TOP, listens, run, wait_until
+from conftest import NOBODY, PROGRAM, TOP, listens, run, wait_until
 from kube_control_plane import CHART, IMAGES, ControlPlane
 from kube_nodes import CONTROLLERS, Nodes, address
 
@@ -140,6 +142,15 @@ def test_an_installation_forms_a_cluster_and_keeps_its_credentials(chart: Instal
     assert "cache_mib = 128" in next(chart.nodes.directory.glob("pods/*/configuration/agent.toml")).read_text()
     wait_until(chart.is_driver_ready)
 
+    # The job is YAML, whose values are JSON.
+    job = wait_until(lambda: kubernetes.secret("weft-metrics", "scrape-job.yaml")).decode()
+    token, authority = (kubernetes.secret("weft-metrics", key).decode() for key in ("token", "ca.crt"))
+    assert json.dumps(token) in job and json.dumps(authority) in job and f"{address('n1')}:9420" in job
+    request = urllib.request.Request(f"https://{address('n2')}:8421/api/v1/status")
+    request.add_header("Authorization", f"Bearer {token}")
+    with urllib.request.urlopen(request, context=ssl.create_default_context(cadata=authority)) as reply:
+        assert json.load(reply)["nodes_up"] == 3
+
     # A later node waits for its rack. Its drive has data, which stays.
     chart.nodes.add("n4", {"weft.io/storage": "true"})
     drive = chart.nodes.directory / "n4/dev/drive"
@@ -149,7 +160,11 @@ def test_an_installation_forms_a_cluster_and_keeps_its_credentials(chart: Instal
     chart.kubectl("label", "node", "n4", "example.org/rack=r4")
     chart.reports("join.n4", "has failed")
     assert "ext4" in run("blkid", drive).stdout
-    stranger = run(PROGRAM, "init", "--name=other", "--force", f"--agent={address('n4')}:7420", check=False)
+    # As another user, since an agent obeys root on its own machine.
+    with open(PROGRAM, "rb") as program:
+        init = [f"/proc/self/fd/{program.fileno()}", "init", "--open", "--name=other", "--force"]
+        options = {"user": NOBODY, "pass_fds": [program.fileno()], "env": {}, "cwd": "/"}
+        stranger = run(*init, f"--agent={address('n4')}:7420", check=False, **options)
     assert "bootstrap secret" in stranger.stderr
     run("fallocate", "--punch-hole", "--length=2G", drive)
     wait_until(lambda: chart.is_whole(4), seconds=180)
@@ -219,7 +234,9 @@ def test_no_second_cluster_is_formed_however_the_operator_is_stopped(chart: Inst
     wait_until(is_formed_despite_kills, seconds=240)
     wait_until(chart.is_whole)
     cluster = chart.weft("status")["cluster"]
-    assert sorted(own["role"] for own in chart.credentials().values()) == ["administrator", "volume-operator"]
+    wait_until(lambda: kubernetes.secret("weft-metrics", "token"))
+    roles = sorted(own["role"] for own in chart.credentials().values())
+    assert roles == ["administrator", "read-only", "volume-operator"]
     wait_until(lambda: not kubernetes.pods("rescue"))
 
     # A new installation finds the cluster again.
@@ -305,7 +322,7 @@ def test_a_released_installation_is_upgraded(chart: Installation, tmp_path: Path
     chart.install("image=weft:released", *["credentialSecret="] * (not is_secure), chart=tmp_path / "released")
     wait_until(lambda: all(listens(address(node), 7420) for node in STORAGE))
     first, others = AGENTS.split(",", 1)
-    cluster = chart.weft("init", "--name=prod", "--agent", first, "--join", others, *["--secure"] * is_secure)
+    cluster = chart.weft("init", "--name=prod", "--agent", first, "--join", others, "--secure" if is_secure else "--open")
     wait_until(chart.is_whole)
     chart.weft("volume", "create", "data", "--size", "64MiB", "--ec", "2+1")
     if is_secure:
@@ -317,7 +334,7 @@ def test_a_released_installation_is_upgraded(chart: Installation, tmp_path: Path
     if is_secure:
         chart.reports("cluster", "managed by hand")
         assert chart.restarts() == [] and not kubernetes.pods("guard")
-        assert kubernetes.secret("weft-bootstrap", "secret") is None
+        assert kubernetes.secret("weft-bootstrap", "secret")
         chart.store("weft-admin", Path(cluster["credential"]))
     chart.wait_for_rollout("weft:next")
     assert sorted(chart.restarts()) == STORAGE

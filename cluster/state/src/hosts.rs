@@ -17,7 +17,7 @@ use crate::names::shell_word;
 use crate::secrets::{Holder, Kind, SecretChange, SecretCommand, SecretSet, Secrets};
 use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply, invalid};
 pub use network::Network;
-pub use proof::{HostRecord, NETWORKS_MAX, Proof, ProofCommand};
+pub use proof::{HostRecord, NETWORKS_MAX, Proof, ProofCommand, Sighting};
 
 /// How the plain host NQN of a Kubernetes node begins.
 pub const CSI_PREFIX: &str = "nqn.2026-11.io.weft:csi:";
@@ -338,13 +338,7 @@ impl ClusterState {
     #[must_use]
     pub fn secrets_of_hosts(&self, id: VolumeId, operator: Option<&str>) -> Secrets {
         let may_read = |host: &&Nqn| {
-            let creator = self
-                .map
-                .hosts
-                .get(*host)
-                .and_then(|record| record.creator.as_deref());
-            operator.is_none()
-                || creator == operator
+            operator.is_none_or(|name| self.has_say_over(host, name))
                 || self.map.is_confined_adapter(host) && self.map.check_sole_volume(id, host).is_ok()
         };
         let hosts = self.volume(id).into_iter().flat_map(Volume::all_hosts);
@@ -369,7 +363,7 @@ impl ClusterState {
         if let Some(host) = lacking.first().filter(|_| is_required) {
             return Err(Refusal::Conflict(format!(
                 "attached hosts without a secret would be locked out at their next reconnect: {}, such as {host}; \
-                 `weft health` lists them",
+                 `weft host list` shows them",
                 lacking.len()
             )));
         }

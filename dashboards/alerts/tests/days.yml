@@ -73,7 +73,7 @@ tests:
         eval_time: 25h
         exp_alerts:
           - exp_labels: { subject: nqn.h, severity: warning }
-            exp_annotations: { summary: "a removed node has known the secret of nqn.h", runbook: "docs/operating/alerts.md#weftsecretexposed" }
+            exp_annotations: { summary: "a removed node or a revoked credential has known the secret of nqn.h", runbook: "docs/operating/alerts.md#weftsecretexposed" }
 
   - interval: 1h
     input_series:

@@ -185,6 +185,7 @@ impl HostAttachment {
         if self.secrets.is_empty() || self.secrets.contains(&Kind::TlsPsk) {
             lines.extend(self.prepare.iter().chain(&self.connect).cloned());
         } else {
+            lines.extend((!secrets.contains_key(&Kind::Host)).then(|| commands::load_line(self.cluster)));
             lines.extend(commands::store_lines(self.cluster, &self.host));
             lines.extend(commands::kernel_lines(
                 self.transport,
@@ -254,6 +255,17 @@ impl Client {
             self.wait_for_withdrawal(&map, volume).await?;
         }
         let takes_proof = map.issues_proofs() && map.host_kind(&host) == HostKind::Network;
+        if let Authentication::From(networks) = &spec.authentication
+            && takes_proof
+            && host.keyed_suffix().is_none()
+            && map.volumes_of(&host).all(|own| own.id == volume.id)
+            && map.volumes_of(&host).next().is_some()
+            && map.host_record(&host).from != *networks
+            // Only an administrator can ask, and a node that is down has no connections.
+            && let Ok(connections) = self.host_connections(&map, &host, false).await
+        {
+            proof::check_addresses(&host, connections, networks)?;
+        }
         let command = match (spec.authentication.proof().filter(|_| takes_proof), snapshot) {
             (Some(proof), _) => ProofCommand::Attach {
                 volume: volume.id,

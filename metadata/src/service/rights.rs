@@ -1,6 +1,7 @@
 //! What each caller of the metadata service may propose and read.
 
 use weft_security::{Access, Denial, Peer};
+use weft_state::hosts::HostCommand;
 use weft_state::security::{Phase, Role};
 use weft_state::{ClusterState, Command, Refusal};
 
@@ -77,6 +78,7 @@ fn operator_name(access: &Access) -> Option<&str> {
 fn name_of(proposed: &Proposed) -> String {
     let describe = |command: &Command| match command {
         Command::Service(command) => format!("{command:?}"),
+        Command::Host(HostCommand::Proof(command)) => format!("Host{command:?}"),
         Command::Consented(command) => format!("{command:?}"),
         command => format!("{command:?}"),
     };

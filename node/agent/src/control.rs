@@ -202,7 +202,9 @@ impl ControlPlane {
         };
         let mut control_listeners = vec![listen("control_listen", config.control_listen)?];
         if let Some(address) = config.control_loopback() {
-            control_listeners.push(listen("control_on_loopback", address)?);
+            let listener = listen("loopback", address);
+            control_listeners
+                .push(listener.context("set control_on_loopback = false if this machine has another agent")?);
         }
         for listener in &control_listeners {
             rustix::net::listen(listener, CONTROL_BACKLOG).context("control_listen: cannot listen")?;

@@ -224,7 +224,7 @@ impl Session {
             super::secret::warn(&self.client.secret_summary(&Holder::Host(host.clone())).await?);
             if attached.revealed.is_empty() {
                 eprintln!(
-                    "note: cannot read the secrets; set the variables from `weft host secret show {word}`"
+                    "note: cannot read the secrets; unless the host has stored them, set the variables from `weft host secret show {word}`"
                 );
             } else if is_as_wanted && !self.output.json {
                 eprintln!(
@@ -240,11 +240,7 @@ impl Session {
             Authentication::From(_) if map.security.is_open() => {
                 "--from has no effect in an open cluster; run `weft security enable`".to_owned()
             }
-            _ if map.security.is_open()
-                || map.host_record(host).is_declined && *wanted == Authentication::Secret =>
-            {
-                return Ok(());
-            }
+            _ if map.security.is_open() => return Ok(()),
             _ if !map.issues_proofs() && proof.proof == ProofKind::None => {
                 format!(
                     "any machine can claim this host's name until `weft upgrade finish` and `weft host secure {word}`"
@@ -252,7 +248,7 @@ impl Session {
             }
             _ if proof.proof == ProofKind::None => {
                 format!(
-                    "this host is in use without a proof, so any machine can claim its name; see `weft host secure --help`, and run `weft host secure {word}`"
+                    "this host has no proof, so any machine can claim its name; run `weft host secure {word}`"
                 )
             }
             _ => format!(

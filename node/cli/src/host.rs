@@ -54,8 +54,8 @@ pub(crate) enum HostCommand {
         #[command(flatten)]
         connection: ConnectionArgs,
     },
-    /// After `weft recover`, let the hosts whose secrets were lost connect again, from the addresses at which they had proved
-    /// those secrets. Exits with 4 if a host is still refused.
+    /// After `weft recover`, let the hosts whose secrets were lost connect again, from their former addresses.
+    /// Exits with 4 if a host is still refused.
     Readmit,
     /// Manage the secrets with which hosts authenticate.
     #[command(subcommand)]

@@ -5,6 +5,7 @@ mod deletion;
 mod filesystems;
 mod groups;
 mod monitoring;
+mod proofs;
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -2,6 +2,7 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
+use std::rc::Rc;
 
 use serde_json::json;
 use weft_auth::Keys;
@@ -12,8 +13,8 @@ use weft_state::health::Code;
 
 use crate::advice::Advice;
 use crate::common::{
-    HOSTNQN, connect, expect_chunk, expect_refusal, folder, on_host, path_options, run, secure_cluster,
-    write_chunk,
+    HOSTNQN, connect, connect_by, expect_chunk, expect_refusal, folder, on_host, path_options, run,
+    secure_cluster, write_chunk,
 };
 use crate::host_secrets::{expect_connects, expect_no_leak, path};
 use crate::recovery::{kill_all, lose_data_dir, recover, start_all};
@@ -54,8 +55,18 @@ fn severity_of_missing_proof(agents: &Agents) -> Option<serde_json::Value> {
         .map(|check| check["severity"].clone())
 }
 
+/// Whether the cluster has recorded where the host is connected from.
+async fn has_address(agents: &Agents) -> bool {
+    let map = agents.metadata_client().map().await.unwrap();
+    map.hosts.values().any(|record| !record.seen.is_empty())
+}
+
 /// Follows the advice to run `weft host secure`, as a host that is connected to the first node. Returns the new secret.
-async fn secure(agents: &Agents, advice: &Advice, subnqn: &Nqn, old: weft_block::Device) -> Keys {
+async fn secure(agents: &Agents, advice: &Advice, subnqn: &Nqn, former: Option<&Keys>) -> Keys {
+    let old = match former {
+        Some(keys) => path(agents, 0, subnqn, keys).await,
+        None => Rc::new(connect_by(vec![agents.list[0].config.nvme_listen], subnqn).await),
+    };
     write_chunk(&old, 0, 1).await.unwrap();
     let arguments = advice.arguments("host secure", "--timeout 60s");
     let mut command = agents.command(&Vec::from_iter(arguments.iter().map(String::as_str)));
@@ -74,7 +85,10 @@ async fn secure(agents: &Agents, advice: &Advice, subnqn: &Nqn, old: weft_block:
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
     assert!(command.wait().unwrap().success());
-    expect_chunk(&new, 0, 1).await;
+    while !has_address(agents).await {
+        expect_chunk(&new, 0, 1).await;
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    }
     keys
 }
 
@@ -100,6 +114,8 @@ fn a_name_is_not_enough_unless_an_operator_says_so() {
     on_host(async {
         let device = connect(&agents, &subnqn).await;
         let elsewhere = format!("host secure {HOSTNQN} --from 192.0.2.1");
+        expect_refusal(&agents, &elsewhere, 4, "could not reconnect");
+        let elsewhere = format!("volume attach v --host {HOSTNQN} --from 192.0.2.1");
         expect_refusal(&agents, &elsewhere, 4, "could not reconnect");
         write_chunk(&device, 0, 1).await.unwrap();
     });
@@ -160,10 +176,7 @@ fn a_connected_host_gets_a_secret_and_a_new_one_after_a_node_has_left() {
     run(&agents, "security enable");
     let advice = Advice::of(Code::HostWithoutSecret, &agents);
     assert!(attached(&agents, "").1.is_none(), "an attach locks no host out");
-    let first = on_host(async {
-        let old = crate::common::connect_by(vec![agents.list[0].config.nvme_listen], &subnqn).await;
-        secure(&agents, &advice, &subnqn, std::rc::Rc::new(old)).await
-    });
+    let first = on_host(secure(&agents, &advice, &subnqn, None));
     advice.expect_gone(&agents);
     expect_connects(&agents, &subnqn, None, |result| result.is_err());
 
@@ -178,8 +191,7 @@ fn a_connected_host_gets_a_secret_and_a_new_one_after_a_node_has_left() {
     let is_removed = |agents: &Agents| agents.weft_ok(&["node", "remove", "n4"]).is_ok();
     agents.wait_until("the node is removed", is_removed).unwrap();
     let advice = Advice::of(Code::SecretExposed, &agents);
-    let second =
-        on_host(async { secure(&agents, &advice, &subnqn, path(&agents, 0, &subnqn, &first).await).await });
+    let second = on_host(secure(&agents, &advice, &subnqn, Some(&first)));
     advice.expect_gone(&agents);
     expect_connects(&agents, &subnqn, Some(&first), |result| result.is_err());
     expect_connects(&agents, &subnqn, Some(&second), |result| result.is_ok());
@@ -189,20 +201,11 @@ fn a_connected_host_gets_a_secret_and_a_new_one_after_a_node_has_left() {
 fn one_command_readmits_the_hosts_after_a_recovery() {
     let folder = folder();
     let mut agents = secure_cluster(folder.path(), 3, 96);
-    let (subnqn, keys) = attached(&agents, "");
-    let keys = keys.unwrap();
-    on_host(async {
-        write_chunk(&path(&agents, 0, &subnqn, &keys).await, 0, 1)
-            .await
-            .unwrap()
-    });
-    let has_address = |agents: &Agents| {
-        let map = crate::common::cluster_map(agents).unwrap();
-        map.hosts.values().any(|record| !record.seen.is_empty())
-    };
-    agents
-        .wait_until("the host's address is recorded", has_address)
-        .unwrap();
+    // The host's paths are older than its secret, so it has never had to prove that.
+    let (subnqn, _) = attached(&agents, "--no-authentication");
+    let advice = Advice::of(Code::HostWithoutSecret, &agents);
+    let keys = on_host(secure(&agents, &advice, &subnqn, None));
+    advice.expect_gone(&agents);
     let in_root = |agents: &Agents| {
         let holds = |agent: &weft_node::local_cluster::Agent| {
             memchr::memmem::find(&std::fs::read(&agent.config.drives[0].path).unwrap(), b"\"seen\"").is_some()
@@ -224,4 +227,7 @@ fn one_command_readmits_the_hosts_after_a_recovery() {
     );
     advice.expect_gone(&agents);
     on_host(async { expect_chunk(&path(&agents, 0, &subnqn, &keys).await, 0, 1).await });
+    let advice = Advice::of(Code::HostReadmitted, &agents);
+    on_host(secure(&agents, &advice, &subnqn, Some(&keys)));
+    advice.expect_gone(&agents);
 }

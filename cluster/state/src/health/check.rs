@@ -152,7 +152,7 @@ codes! {
     CredentialExpiring = "credential_expiring", "credentials that expire soon";
     AuthorityExposed = "authority_exposed", "a removed node may have the key of an authority that cannot be rotated";
     SecretRotating = "secret_rotating", "hosts and external targets whose former secrets are still valid";
-    SecretExposed = "secret_exposed", "secrets and keys that a removed node has known";
+    SecretExposed = "secret_exposed", "secrets and keys that a removed node or a revoked credential has known";
     MixedVersions = "mixed_versions", "the agents run different versions";
     UpgradeUnfinished = "upgrade_unfinished", "the upgrade is not finished";
     TaskFailed = "task_failed", "agents in which a vital task has failed";
@@ -174,6 +174,7 @@ codes! {
     BackupOverdue = "backup_overdue", "volumes whose scheduled backup is overdue";
     BackupDamaged = "backup_damaged", "volumes whose backups fail their verification";
     AdapterWithoutSecret = "adapter_without_secret", "attachments of adapters without a secret, whose name any machine can claim";
+    HostReadmitted = "host_readmitted", "hosts that prove only their addresses since a recovery has lost their secrets";
     HostWithoutSecret = "host_without_secret", "attached hosts without a secret, whose name any machine can claim";
     DriveUnused = "drive_unused", "drives that no pool takes";
     DriveClassRefused = "drive_class_refused", "drives that keep another class than their configuration names";
@@ -255,6 +256,7 @@ impl Code {
         Self::BackupOverdue,
         Self::BackupDamaged,
         Self::AdapterWithoutSecret,
+        Self::HostReadmitted,
         Self::HostWithoutSecret,
         Self::DriveUnused,
         Self::SharedOvercommitted,

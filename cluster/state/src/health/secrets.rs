@@ -48,7 +48,7 @@ pub(super) fn check(map: &ClusterMap, found: &mut Findings) {
                 }
                 _ => {
                     format!(
-                        "store the secrets again with `{command} import {argument}{files}`, or drop them with `{command} remove {argument}`"
+                        "store the secrets again with `{command} import {argument}{files}`, or drop them with `{command} remove {argument}`, which leaves no proof"
                     )
                 }
             };
@@ -108,6 +108,19 @@ pub(super) fn check(map: &ClusterMap, found: &mut Findings) {
 }
 
 fn check_hosts(map: &ClusterMap, found: &mut Findings) {
+    let readmitted = map
+        .hosts
+        .iter()
+        .filter(|(host, record)| record.is_readmitted && !map.has_secrets(host));
+    for (host, _) in readmitted {
+        found.add(
+            Code::HostReadmitted,
+            Severity::Warning,
+            &host.to_string(),
+            "",
+            &map.how_to_secure(host),
+        );
+    }
     let mut listed = BTreeSet::new();
     for (host, volume) in map
         .hosts_without_secret()

@@ -10,14 +10,14 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
-use weft_proto::id::{PoolId, SnapshotId, VolumeId};
+use weft_proto::id::{MapVersion, PoolId, SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
 
-use super::{HostCommand, HostKind, Network};
+use super::{CSI_PREFIX, HostCommand, HostKind, Network};
 use crate::map::is_default;
 use crate::names::shell_word;
 use crate::secrets::{Holder, Kind, Secret, SecretChange, SecretCommand};
-use crate::security::Phase;
+use crate::security::{Phase, Role};
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid};
 
 /// The most addresses and networks of one host. Guessed.
@@ -47,13 +47,21 @@ pub struct HostRecord {
     /// The credential of the volume operator that has given the host its proof, and may read and change that proof.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub creator: Option<String>,
+    /// The creator still knows the proof, but has no say over it: its credential is revoked, or an administrator is
+    /// replacing the secret.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_disowned: bool,
+    /// The host has lost its secret in a recovery, and is bound to its former addresses instead.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_readmitted: bool,
     /// The host's only secret came with an attachment, so another attachment may take that secret away.
     #[serde(skip_serializing_if = "is_default")]
     pub is_issued: bool,
     /// An operator has chosen that the host proves nothing.
     #[serde(skip_serializing_if = "is_default")]
     pub is_declined: bool,
-    /// The addresses from which the host has proved its secret, the latest last. They outlive the secret in a recovery.
+    /// The addresses from which the host has been connected with its secret, the latest last. They outlive the secret in a
+    /// recovery, but not its withdrawal.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub seen: Vec<Network>,
 }
@@ -89,10 +97,21 @@ pub enum ProofCommand {
         /// What the host has to prove from now on.
         proof: Proof,
     },
-    /// Records that hosts have proved their secrets from these addresses.
-    Seen(Vec<(Nqn, Network)>),
+    /// Records where hosts with secrets are connected from.
+    Seen(Vec<Sighting>),
     /// Binds each host whose secret was lost in a recovery to the addresses from which it had proved that secret.
     Readmit,
+}
+
+/// A connection of a host that has a secret.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Sighting {
+    /// The host's public name.
+    pub host: Nqn,
+    /// Where the connection comes from.
+    pub address: Network,
+    /// The last withdrawal of one of the host's secrets that the sender knows. A later one may have ended the connection.
+    pub withdrawn_at: Option<MapVersion>,
 }
 
 impl From<ProofCommand> for Command {
@@ -135,8 +154,8 @@ impl ClusterMap {
         self.supports(crate::Feature::HostProofs) && self.security.phase == Phase::Required
     }
 
-    /// Whether [`ProofCommand::Readmit`] lets `host` in again. A host with a TLS key would not connect without that key, and
-    /// an adapter not without its secrets.
+    /// Whether [`ProofCommand::Readmit`] lets `host` in again. A host with a TLS key would not connect without that
+    /// key, and an adapter not without its secrets.
     #[must_use]
     pub fn can_readmit(&self, host: &Nqn) -> bool {
         let status = self.secrets.get(&Holder::Host(host.clone()));
@@ -176,6 +195,45 @@ enum SecretStep {
 }
 
 impl ClusterState {
+    /// Whether the volume operator with the credential `name` may read and change the proof of `host`.
+    ///
+    /// A host with a key passes to any credential that has the pools of all its volumes. So a driver keeps its hosts when
+    /// its credential is replaced, and a secret alone opens nothing there.
+    pub(super) fn has_say_over(&self, host: &Nqn, name: &str) -> bool {
+        let Some(record) = self.map.hosts.get(host).filter(|record| record.creator.is_some()) else {
+            return false;
+        };
+        let is_creator = record.creator.as_deref() == Some(name) && !record.is_disowned;
+        let role = self.security.trust.credentials.get(name).map(|grant| &grant.role);
+        let has_all_pools = matches!(role, Some(Role::VolumeOperator(pools))
+            if self.map.volumes_of(host).all(|volume| pools.contains(&volume.pool)));
+        if host.keyed_suffix().is_some() {
+            is_creator || has_all_pools
+        } else {
+            is_creator && has_all_pools
+        }
+    }
+
+    /// Records that the holder of a revoked credential still knows the secrets of the hosts that it has created. The
+    /// caller says that the map changed.
+    pub(crate) fn disown_hosts(&mut self, name: &str) {
+        let version = MapVersion(self.map.version.0 + 1);
+        let created = self
+            .map
+            .hosts
+            .iter_mut()
+            .filter(|(_, record)| record.creator.as_deref() == Some(name));
+        for (host, record) in created {
+            record.is_disowned = true;
+            // The key of a Kubernetes node never leaves that node.
+            let is_out_of_reach = host.as_str().starts_with(CSI_PREFIX) && host.keyed_suffix().is_some();
+            let status = self.map.secrets.get_mut(&Holder::Host(host.clone()));
+            if let Some(status) = status.filter(|status| status.lost.is_empty() && !is_out_of_reach) {
+                status.exposed_at = Some(version);
+            }
+        }
+    }
+
     pub(super) fn change_proofs(&mut self, command: ProofCommand) -> Result<Reply, Refusal> {
         if !self.map.issues_proofs() {
             return Err(invalid(
@@ -219,14 +277,17 @@ impl ClusterState {
             (0, true) => Usage::OnlyHere,
             _ => Usage::Elsewhere,
         };
-        let is_creator = operator.is_some() && operator == before.creator;
+        let has_say = operator
+            .as_ref()
+            .is_some_and(|name| self.has_say_over(&host, name));
         let (mut record, step) = self.plan_proof(&host, &proof, operator, usage)?;
-        if !is_allowed && !is_creator && usage != Usage::Idle {
+        if !is_allowed && !has_say && usage != Usage::Idle {
             // Two drivers may attach one machine. Each names the machine's addresses, and then neither may add any.
             let vouches = matches!(&proof, Proof::From(networks) if !self.map.has_secrets(&host)
+                && !before.from.is_empty()
                 && before.from.iter().all(|bound| networks.iter().any(|given| given.covers(*bound))));
             match self.map.check_creator(&host, volume.pool) {
-                Err(_) if vouches => record.creator = None,
+                Err(_) if vouches => (record.creator, record.is_disowned) = (None, false),
                 checked => checked?,
             }
         }
@@ -261,13 +322,14 @@ impl ClusterState {
         let status = self.map.secrets.get(&Holder::Host(host.clone()));
         let is_bound = !known.from.is_empty();
         let is_new = status.is_none() && !is_bound && usage == Usage::Idle;
-        let may_change = is_new || operator.is_none() || operator == known.creator;
+        let may_change = is_new || operator.as_ref().is_none_or(|name| self.has_say_over(host, name));
         // An administrator's own secrets stay until `weft host secret` removes them.
         if !may_change || status.is_some() && !known.is_issued {
             return Ok((known, SecretStep::Keep));
         }
         let fresh = HostRecord {
             creator: if is_new { operator } else { known.creator.clone() },
+            is_disowned: known.is_disowned,
             ..HostRecord::default()
         };
         let step = if status.is_some() {
@@ -340,10 +402,7 @@ impl ClusterState {
             Proof::Secret(secret) if is_rotation => {
                 let change = SecretChange::Rotate([(Kind::Host, secret)].into());
                 self.change_secrets(SecretCommand { holder, change })?;
-                record = HostRecord {
-                    creator: None,
-                    ..self.map.host_record(&host)
-                };
+                record = self.map.host_record(&host);
                 SecretStep::Keep
             }
             Proof::Secret(secret) => {
@@ -366,11 +425,19 @@ impl ClusterState {
         Ok(if is_rotation { Reply::Applied } else { reply })
     }
 
-    fn record_sightings(&mut self, sightings: Vec<(Nqn, Network)>) -> Reply {
+    fn record_sightings(&mut self, sightings: Vec<Sighting>) -> Reply {
         let mut has_changed = false;
-        for (host, address) in sightings {
+        for Sighting {
+            host,
+            address,
+            withdrawn_at,
+        } in sightings
+        {
             let mut record = self.map.host_record(&host);
-            if !self.map.has_secrets(&host) || record.seen.contains(&address) {
+            let status = self.map.secrets.get(&Holder::Host(host.clone()));
+            if status.is_none_or(|status| status.withdrawn_at != withdrawn_at)
+                || record.seen.contains(&address)
+            {
                 continue;
             }
             record.seen.push(address);
@@ -396,12 +463,14 @@ impl ClusterState {
         for host in &hosts {
             let known = self.map.host_record(host);
             let record = HostRecord {
-                from: if known.from.is_empty() {
-                    known.seen.into_iter().collect()
-                } else {
+                from: if known.seen.is_empty() {
                     known.from
+                } else {
+                    known.seen.into_iter().collect()
                 },
                 creator: known.creator,
+                is_disowned: known.is_disowned,
+                is_readmitted: true,
                 ..HostRecord::default()
             };
             self.store_proof(host, record, SecretStep::Drop)?;
@@ -458,7 +527,11 @@ impl ClusterState {
         if record.is_issued && (is_automatic || is_worthless) {
             self.drop_secrets(&holder);
         }
-        if is_automatic || record.is_declined || !self.map.has_secrets(host) && record.from.is_empty() {
+        if is_automatic
+            || record.is_declined
+            || record.is_readmitted
+            || !self.map.has_secrets(host) && record.from.is_empty()
+        {
             self.map.hosts.remove(host);
         }
     }

@@ -205,24 +205,37 @@ impl ClusterState {
             let is_valid = |secret: &Secret| entry.all().contains(secret);
             status.exposed_at.filter(|_| known.iter().any(is_valid))
         });
-        let is_replaced =
-            entry.previous.is_empty() && !entry.current.values().all(|secret| before.all().contains(secret));
         let is_gone = entry.required.kinds.is_empty();
+        let has_new = !entry.current.values().all(|secret| before.all().contains(secret));
+        let is_replaced = entry.previous.is_empty() && has_new;
+        let ends_rotation =
+            !before.previous.is_empty() && entry.previous.is_empty() && entry.current == before.current;
         self.store_secrets(holder.clone(), entry);
         if let Some(status) = self.map.secrets.get_mut(&holder) {
             status.exposed_at = exposed_at;
         }
-        if let Holder::Host(host) = &holder
-            && (is_replaced || is_gone)
-        {
-            // An administrator has chosen these secrets, so they are not the creator's to read or to drop.
-            let known = self.map.host_record(host);
-            let record = HostRecord {
-                creator: known.creator.filter(|_| !known.from.is_empty() && is_gone),
-                from: known.from,
-                seen: if is_gone { Vec::new() } else { known.seen },
-                ..HostRecord::default()
-            };
+        if let Holder::Host(host) = &holder {
+            let mut record = self.map.host_record(host);
+            // Weft's own tools need the secrets of a host with a key, whoever has chosen them.
+            let has_key = host.keyed_suffix().is_some();
+            record.is_disowned |= has_new && !has_key && record.creator.is_some();
+            if ends_rotation && !has_key {
+                (record.creator, record.is_disowned) = (None, false);
+            }
+            if withdraws || is_gone {
+                record.seen.clear();
+            }
+            if is_replaced || is_gone {
+                // An administrator has chosen these secrets, so they are not the creator's to read or to drop.
+                let creator = record.creator.filter(|_| !record.from.is_empty() && is_gone);
+                record = HostRecord {
+                    is_disowned: record.is_disowned && creator.is_some(),
+                    creator,
+                    from: record.from,
+                    seen: record.seen,
+                    ..HostRecord::default()
+                };
+            }
             self.set_host_record(host, record);
         }
         if let Holder::Host(host) = &holder

@@ -187,7 +187,12 @@ impl ClusterState {
                 certificate,
             } => trust.certify(&subject, &key, certificate)?,
             SecurityCommand::AddCredential { name, grant } => self.add_credential(&mut trust, name, grant)?,
-            SecurityCommand::RevokeCredential { name } => trust.revoke_credential(&name)?,
+            SecurityCommand::RevokeCredential { name } => {
+                trust.revoke_credential(&name)?;
+                if trust != self.security.trust {
+                    self.disown_hosts(&name);
+                }
+            }
             SecurityCommand::AddToken { id, key, expires_at } => {
                 names::check(self.map.level, "token", &id)?;
                 trust.add_token(id, key, expires_at)?;

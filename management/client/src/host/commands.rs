@@ -95,13 +95,25 @@ fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
+fn stored_file(cluster: ClusterId) -> String {
+    format!("weft-{}.json", &cluster.to_string()[..8])
+}
+
+/// Returns the command that takes the host secret from where [`store_lines`] has put it, unless its variable is set.
+pub(super) fn load_line(cluster: ClusterId) -> String {
+    let file = stored_file(cluster);
+    format!(
+        r#"test -n "$DHCHAP_SECRET" || DHCHAP_SECRET=$(grep -o 'DHHC-.:[^"]*' /etc/nvme/{file} | tail -n 1)"#
+    )
+}
+
 /// Returns the commands that store the host secret where `nvme connect-all` finds it after a reboot.
 pub(super) fn store_lines(cluster: ClusterId, host: &Nqn) -> [String; 2] {
-    let file = format!("weft-{}.json", &cluster.to_string()[..8]);
+    let file = stored_file(cluster);
     let name = quoted(&serde_json::Value::from(host.as_str()).to_string());
     [
         format!(
-            r#"(umask 077; printf '[{{"hostnqn": %s, "hostid": "%s", "dhchap_key": "%s"}}]\n' {name} "$(cat /etc/nvme/hostid)" "$DHCHAP_SECRET" > /etc/nvme/{file})"#
+            r#"(umask 077; : "${{DHCHAP_SECRET:?}}"; printf '[{{"hostnqn": %s, "hostid": "%s", "dhchap_key": "%s"}}]\n' {name} "$(cat /etc/nvme/hostid)" "$DHCHAP_SECRET" > /etc/nvme/{file})"#
         ),
         format!(
             r#"(cd /etc/nvme; test -e config.json || ln -sf {file} config.json; test config.json -ef {file} || echo "for the next boot, add the dhchap_key of /etc/nvme/{file} to /etc/nvme/config.json")"#

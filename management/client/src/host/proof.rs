@@ -154,28 +154,39 @@ pub struct Readmission {
 }
 
 impl Client {
-    /// Returns the connections of `host` at each node, by the node's name. Fails unless every node replies.
-    async fn host_connections(&self, map: &ClusterMap, host: &Nqn) -> Result<Vec<(String, HostConnections)>> {
-        let asked = map.nodes.values().filter(|node| !node.witness).map(async |node| {
-            let address = &node.control_address;
-            if !view::node_is_up(node) {
-                let message = format!(
-                    "node {} is down, so a path to it would keep the host's former options",
-                    node.name
-                );
-                return Err(Error::refused(message).with_hint("start its agent, or remove the node"));
-            }
-            let request = InspectRequest {
-                host: host.as_str().to_owned(),
-                log: false,
-            };
-            let reply = agent::reply(address, self.admin(address).await?.inspect(request).await)?;
-            let malformed = |error| Error::new(ErrorKind::Other, format!("the agent at {address}: {error}"));
-            Ok((
-                node.name.clone(),
-                serde_json::from_str(&reply.json).map_err(malformed)?,
-            ))
-        });
+    /// Returns the connections of `host` at each node, by the node's name. Fails unless every node replies, or
+    /// without `needs_all` every node that is up.
+    pub(super) async fn host_connections(
+        &self,
+        map: &ClusterMap,
+        host: &Nqn,
+        needs_all: bool,
+    ) -> Result<Vec<(String, HostConnections)>> {
+        let asked = map
+            .nodes
+            .values()
+            .filter(|node| !node.witness && (needs_all || view::node_is_up(node)))
+            .map(async |node| {
+                let address = &node.control_address;
+                if !view::node_is_up(node) {
+                    let message = format!(
+                        "node {} is down, so a path to it would keep the host's former options",
+                        node.name
+                    );
+                    return Err(Error::refused(message).with_hint("start its agent, or remove the node"));
+                }
+                let request = InspectRequest {
+                    host: host.as_str().to_owned(),
+                    log: false,
+                };
+                let reply = agent::reply(address, self.admin(address).await?.inspect(request).await)?;
+                let malformed =
+                    |error| Error::new(ErrorKind::Other, format!("the agent at {address}: {error}"));
+                Ok((
+                    node.name.clone(),
+                    serde_json::from_str(&reply.json).map_err(malformed)?,
+                ))
+            });
         try_join_all(Vec::from_iter(asked)).await
     }
 
@@ -199,16 +210,7 @@ impl Client {
     pub async fn bind_host(&self, host: &Nqn, networks: BTreeSet<Network>) -> Result<HostProof> {
         let map = self.map_for_securing(host).await?;
         check_not_plain_csi(&map, host)?;
-        let connections = self.host_connections(&map, host).await?.into_iter();
-        let mut addresses = BTreeSet::from_iter(connections.flat_map(|(_, found)| found.addresses));
-        addresses.retain(|address| !networks.iter().any(|network| network.contains(*address)));
-        if !addresses.is_empty() {
-            let others = network::list(&Vec::from_iter(addresses.into_iter().map(Network::from)));
-            return Err(Error::refused(format!(
-                "host {host} is connected from {others}, and could not reconnect from there"
-            ))
-            .with_hint("add those addresses to --from, or detach the host if they are not its own"));
-        }
+        check_addresses(host, self.host_connections(&map, host, true).await?, &networks)?;
         self.set_proof(host, Proof::From(networks)).await
     }
 
@@ -254,7 +256,7 @@ impl Client {
                     .with_hint("change its secrets with `weft host secret rotate`"),
             );
         }
-        let connections = self.host_connections(&map, host).await?.into_iter();
+        let connections = self.host_connections(&map, host, true).await?.into_iter();
         let latest =
             BTreeMap::from_iter(connections.filter_map(|(node, found)| Some((node, *found.numbers.last()?))));
         if latest.is_empty() {
@@ -299,7 +301,7 @@ impl Client {
         };
         let map = self.map_without_volumes().await?;
         loop {
-            let connections = self.host_connections(&map, host).await?;
+            let connections = self.host_connections(&map, host, true).await?;
             // The commands open each new path beside the old one. A path that was lost comes back without the secret.
             let has_lost_path = |(node, found): &&(String, HostConnections)| {
                 found.numbers.is_empty() && latest.contains_key(node)
@@ -328,8 +330,7 @@ impl Client {
         Ok(HostProof::of(&self.map_without_volumes().await?, host))
     }
 
-    /// Lets the hosts whose secrets were lost in a recovery connect again, from the addresses at which they had proved those
-    /// secrets.
+    /// Lets the hosts whose secrets were lost in a recovery connect again, from their former addresses.
     pub async fn readmit_hosts(&self) -> Result<Readmission> {
         let before = self.secure_map().await?;
         before.require(Feature::HostProofs)?;
@@ -346,6 +347,24 @@ impl Client {
         let (refused, readmitted) = concerned.partition(|access| has_lost(&after, access));
         Ok(Readmission { readmitted, refused })
     }
+}
+
+/// Fails if `host` has a connection from outside `networks`.
+pub(super) fn check_addresses(
+    host: &Nqn,
+    connections: Vec<(String, HostConnections)>,
+    networks: &BTreeSet<Network>,
+) -> Result<()> {
+    let mut addresses = BTreeSet::from_iter(connections.into_iter().flat_map(|(_, found)| found.addresses));
+    addresses.retain(|address| !networks.iter().any(|network| network.contains(*address)));
+    if !addresses.is_empty() {
+        let others = network::list(&Vec::from_iter(addresses.into_iter().map(Network::from)));
+        return Err(Error::refused(format!(
+            "host {host} is connected from {others}, and could not reconnect from there"
+        ))
+        .with_hint("add those addresses to --from, or detach the host if they are not its own"));
+    }
+    Ok(())
 }
 
 /// The pods of a Kubernetes node share its addresses, and know its name.

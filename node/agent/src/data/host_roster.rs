@@ -1,7 +1,7 @@
 //! The connections of hosts to this node's volumes, with their addresses.
 //!
-//! `weft host secure` reads them to change a host's proof without locking the host out. The addresses from which hosts have
-//! proved their secrets also go into the map, for `weft host readmit`.
+//! `weft host secure` reads them to change a host's proof without locking the host out. The addresses of hosts with secrets
+//! also go into the map, for `weft host readmit`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -13,17 +13,20 @@ use weft_client::HostConnections;
 use weft_metadata::client::MetadataClient;
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
-use weft_state::hosts::{Network, ProofCommand};
+use weft_state::hosts::{ProofCommand, Sighting};
+use weft_state::secrets::Holder;
 
-/// How often new addresses are reported.
+/// How often the connections are compared with the map.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How many such rounds a connection has to last after a secret was withdrawn. One that has proved the withdrawn secret
+/// ends within 2 s.
+const ROUNDS_AFTER_WITHDRAWAL: u32 = 10;
 
 #[derive(Default)]
 struct Table {
     /// The address and the number of each connection of each host.
     open: BTreeMap<Nqn, BTreeSet<(IpAddr, u64)>>,
-    /// The addresses of connections that have proved a secret, until the map has them.
-    unreported: BTreeSet<(Nqn, Network)>,
     count: u64,
 }
 
@@ -43,14 +46,11 @@ impl Roster {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn add(self: &Arc<Self>, host: Nqn, peer: SocketAddr, has_proved_secret: bool) -> Listed {
+    pub(super) fn add(self: &Arc<Self>, host: Nqn, peer: SocketAddr) -> Listed {
         let mut table = self.table();
         table.count += 1;
         let key = (peer.ip().to_canonical(), table.count);
         table.open.entry(host.clone()).or_default().insert(key);
-        if has_proved_secret {
-            table.unreported.insert((host.clone(), peer.ip().into()));
-        }
         Listed {
             roster: Arc::clone(self),
             host,
@@ -67,36 +67,62 @@ impl Roster {
         }
     }
 
-    /// Has the map record the addresses from which hosts have proved their secrets. Below level 9 they wait here.
+    /// Returns the connections of hosts with secrets whose addresses `map` lacks.
+    fn unrecorded(&self, map: &ClusterMap) -> BTreeSet<Sighting> {
+        let mut found = BTreeSet::new();
+        for (host, open) in &self.table().open {
+            let Some(status) = map.secrets.get(&Holder::Host(host.clone())) else {
+                continue;
+            };
+            let seen = map.hosts.get(host).map_or(&[][..], |record| &record.seen);
+            let addresses = open.iter().map(|(address, _)| (*address).into());
+            found.extend(
+                addresses
+                    .filter(|address| !seen.contains(address))
+                    .map(|address| Sighting {
+                        host: host.clone(),
+                        address,
+                        withdrawn_at: status.withdrawn_at,
+                    }),
+            );
+        }
+        found
+    }
+
+    /// Has the map record the addresses from which hosts with secrets are connected.
     pub(super) async fn report(
         self: Arc<Self>,
         client: MetadataClient,
         map: watch::Receiver<Arc<ClusterMap>>,
     ) {
+        let mut rounds = BTreeMap::<Sighting, u32>::new();
+        // A host may have more addresses than the map keeps, so each is reported only once while the host is connected.
+        let mut reported = BTreeSet::<Sighting>::new();
         loop {
             tokio::time::sleep(REPORT_INTERVAL).await;
             let map = map.borrow().clone();
-            let is_news = |(host, address): &(Nqn, Network)| {
-                map.has_secrets(host)
-                    && map
-                        .hosts
-                        .get(host)
-                        .is_none_or(|record| !record.seen.contains(address))
-            };
-            self.table().unreported.retain(is_news);
-            let news = Vec::from_iter(self.table().unreported.iter().cloned());
-            if news.is_empty() || !map.issues_proofs() {
+            if !map.issues_proofs() {
                 continue;
             }
-            // A host may have more addresses than the map keeps, so each is reported only once.
-            if client
-                .propose(ProofCommand::Seen(news.clone()).into())
-                .await
-                .is_ok()
+            reported
+                .retain(|known| map.has_secrets(&known.host) && self.table().open.contains_key(&known.host));
+            let counted = |sighting| {
+                let count = rounds.get(&sighting).map_or(1, |count| count.saturating_add(1));
+                (sighting, count)
+            };
+            rounds = self.unrecorded(&map).into_iter().map(counted).collect();
+            let due = rounds.iter().filter(|(sighting, count)| {
+                !reported.contains(sighting)
+                    && (sighting.withdrawn_at.is_none() || **count >= ROUNDS_AFTER_WITHDRAWAL)
+            });
+            let news = Vec::from_iter(due.map(|(sighting, _)| sighting.clone()));
+            if !news.is_empty()
+                && client
+                    .propose(ProofCommand::Seen(news.clone()).into())
+                    .await
+                    .is_ok()
             {
-                self.table()
-                    .unreported
-                    .retain(|sighting| !news.contains(sighting));
+                reported.extend(news);
             }
         }
     }

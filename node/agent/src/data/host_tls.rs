@@ -193,14 +193,9 @@ impl HostConnection {
         self.tls_psk(hello, offer).map(drop)
     }
 
-    /// Whether a Connect of `host` to a volume has to prove a secret.
-    pub(super) fn needs_secret(&self, host: &Nqn) -> bool {
-        self.secrets.map().has_secrets(host)
-    }
-
     /// Adds this connection to the roster, after its Connect to a volume has succeeded.
-    pub(super) fn list(&self, host: Nqn, has_proved_secret: bool) -> Listed {
-        self.secrets.roster.add(host, self.peer, has_proved_secret)
+    pub(super) fn list(&self, host: Nqn) -> Listed {
+        self.secrets.roster.add(host, self.peer)
     }
 
     fn deny(&self, denial: Denial) -> io::Error {

@@ -39,17 +39,22 @@ impl Session {
         let connected = local.filter(|local| host.device(local).is_some());
         // An administrator's secrets for the plain name may include a TLS key, which a new name would do without.
         let is_plain = !map.issues_proofs() || map.has_secrets(plain) || secret_file::is_for(plain);
+        let is_fuse = connected.is_some_and(|local| host.transport(local).is_none());
+        let is_bound = map.issues_proofs() && !is_fuse && !host.can_authenticate(transport);
         let name = match (connected, self.client.presented_credential()) {
             (Some(local), _) => host.host_nqn(local).unwrap_or_else(|| plain.clone()),
-            // So the machine has nothing to store, and each credential creates a host of its own.
+            // So the machine has nothing to store, and each credential creates a host of its own. Each kind of proof has
+            // its name, so that the volumes can change to a secret one by one.
             (None, Some(credential)) if !is_plain => plain
-                .with_key(credential.key().to_token().as_bytes(), "")
+                .with_key(
+                    credential.key().to_token().as_bytes(),
+                    if is_bound { ":at" } else { "" },
+                )
                 .map_err(anyhow::Error::from)?,
             (None, _) => plain.clone(),
         };
-        let is_fuse = connected.is_some_and(|local| host.transport(local).is_none());
         let mut spec = HostSpec::from(&name);
-        if map.issues_proofs() && !is_fuse && !host.can_authenticate(transport) {
+        if is_bound {
             spec.authentication = Authentication::From(self.own_addresses(map).await);
         }
         Ok(spec)

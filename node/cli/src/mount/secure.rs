@@ -118,8 +118,9 @@ impl Session {
         if !found.hosts.contains(&in_use) {
             return Err(anyhow!("it has been detached from this machine; unmount or unmap it").into());
         }
-        let keeps_name = !map.lacks_proof(&in_use);
         let transport = host.transport(local);
+        let could_have_secret = transport.is_none_or(|transport| host.can_authenticate(transport));
+        let keeps_name = map.has_secrets(&in_use) || !map.lacks_proof(&in_use) && !could_have_secret;
         if transport.is_none() && !keeps_name {
             return Err(anyhow!(
                 "FUSE cannot change its host NQN; unmount or unmap it, and connect it again"

@@ -2,16 +2,83 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::Level;
+use crate::command::{NewPool, NewVolume};
 use crate::health::{RaftView, Severity, assess};
 use crate::secrets::HOLDERS_MAX;
-use crate::tests::Checked;
+use crate::security::{Grant, PublicKey, SecurityCommand};
 use crate::tests::random::Seeded;
+use crate::tests::{Checked, new_volume};
 
 fn cluster() -> (Checked, VolumeId, VolumeId) {
     let mut cluster = Checked::secure();
     cluster.state.map.level = Level::MAX;
     let [first, second] = ["a", "bb"].map(|name| cluster.volume(name));
+    let pool = cluster.state.map.volumes[&first].pool;
+    for name in ["csi", "other"] {
+        add_operator(&mut cluster, name, pool);
+    }
     (cluster, first, second)
+}
+
+fn add_operator(cluster: &mut Checked, name: &str, pool: PoolId) {
+    let grant = Grant {
+        holder: crate::security::Holder {
+            key: PublicKey(vec![100 + name.len() as u8; 65]),
+            certificate: None,
+        },
+        role: Role::VolumeOperator([pool].into()),
+        lifetime_seconds: 100,
+        renews: true,
+        replicated: BTreeSet::new(),
+    };
+    cluster.accept(Command::Security(SecurityCommand::AddCredential {
+        name: name.to_owned(),
+        grant,
+    }));
+}
+
+/// Returns a new pool and a volume in it.
+fn other_pool(cluster: &mut Checked) -> (PoolId, VolumeId) {
+    let known = cluster.state.map.pools.values().next().unwrap();
+    let new = NewPool {
+        name: "other".to_owned(),
+        geometry: known.geometry,
+        domain: known.domain,
+        classes: known.classes.clone(),
+    };
+    let Reply::Pool(pool) = cluster.accept(Command::CreatePool(new)) else {
+        panic!("no pool")
+    };
+    let Reply::Volume(volume) = cluster.accept(Command::CreateVolume(NewVolume {
+        pool,
+        ..new_volume("foreign")
+    })) else {
+        panic!("no volume")
+    };
+    (pool, volume)
+}
+
+fn revoke(name: &str) -> Command {
+    Command::Security(SecurityCommand::RevokeCredential {
+        name: name.to_owned(),
+    })
+}
+
+fn change(change: SecretChange) -> Command {
+    Command::Secret(SecretCommand {
+        holder: Holder::Host(host()),
+        change,
+    })
+}
+
+fn seen(cluster: &Checked, address: &str) -> Command {
+    let withdrawn_at = cluster.state.map.secrets[&Holder::Host(host())].withdrawn_at;
+    ProofCommand::Seen(vec![Sighting {
+        host: host(),
+        address: address.parse().unwrap(),
+        withdrawn_at,
+    }])
+    .into()
 }
 
 fn host() -> Nqn {
@@ -136,6 +203,70 @@ fn a_volume_operator_reads_and_changes_only_the_proofs_of_its_own_hosts() {
 }
 
 #[test]
+fn what_an_operator_knows_of_a_host_never_opens_a_volume_of_another_pool() {
+    let (mut cluster, own, _) = cluster();
+    let (pool, foreign) = other_pool(&mut cluster);
+    let is_kept_out = |cluster: &mut Checked| {
+        for proof in [secret("x"), from("10.0.0.1")] {
+            cluster.refuse(attach(foreign, proof, None));
+        }
+        cluster.refuse(attach(foreign, secret("x"), Some("tenant")));
+    };
+    add_operator(&mut cluster, "tenant", pool);
+    cluster.accept(attach(own, Proof::Declined, Some("csi")));
+    is_kept_out(&mut cluster);
+    cluster.accept(detach(own));
+    cluster.accept(attach(own, secret("known"), Some("csi")));
+    cluster.accept(secure(secret("new")));
+    assert!(cluster.state.secrets_of_hosts(own, Some("csi")).is_empty());
+    is_kept_out(&mut cluster);
+    cluster.accept(change(SecretChange::CancelRotation));
+    is_kept_out(&mut cluster);
+    cluster.accept(secure(secret("new")));
+    cluster.accept(change(SecretChange::FinishRotation));
+    cluster.accept(attach(foreign, secret("x"), None));
+}
+
+#[test]
+fn a_revoked_creator_exposes_its_secrets_and_its_name_inherits_nothing() {
+    let (mut cluster, own, _) = cluster();
+    let (pool, foreign) = other_pool(&mut cluster);
+    cluster.accept(attach(own, secret("known"), Some("csi")));
+    cluster.accept(revoke("csi"));
+    assert_eq!(severity(&cluster, "secret_exposed"), Some(Severity::Warning));
+    add_operator(&mut cluster, "csi", pool);
+    cluster.refuse(attach(foreign, secret("x"), Some("csi")));
+    assert!(cluster.state.secrets_of_hosts(own, Some("csi")).is_empty());
+}
+
+#[test]
+fn a_kubernetes_node_passes_to_the_next_credential_of_its_driver() {
+    let (mut cluster, volume, _) = cluster();
+    let (pool, _) = other_pool(&mut cluster);
+    add_operator(&mut cluster, "tenant", pool);
+    let host = format!("{CSI_PREFIX}n1")
+        .parse::<Nqn>()
+        .unwrap()
+        .with_key(b"key", "")
+        .unwrap()
+        .public();
+    let operator = Some("csi".to_owned());
+    cluster.accept(
+        ProofCommand::Attach {
+            volume,
+            snapshot: None,
+            host,
+            proof: secret("s"),
+            operator,
+        }
+        .into(),
+    );
+    cluster.accept(revoke("csi"));
+    let readable = ["other", "tenant"].map(|name| cluster.state.secrets_of_hosts(volume, Some(name)).len());
+    assert_eq!((readable, severity(&cluster, "secret_exposed")), ([1, 0], None));
+}
+
+#[test]
 fn hosts_with_issued_secrets_do_not_count_against_the_limit() {
     let (mut cluster, volume, _) = cluster();
     for number in 0..=HOLDERS_MAX {
@@ -159,7 +290,13 @@ fn a_host_whose_secret_was_lost_is_readmitted_from_where_it_has_proved_that_secr
     let (mut cluster, volume, _) = cluster();
     cluster.accept(attach(volume, secret("one"), None));
     assert_eq!(cluster.accept(ProofCommand::Readmit.into()), Reply::Unchanged);
-    cluster.accept(ProofCommand::Seen(vec![(host(), "10.0.0.1".parse().unwrap())]).into());
+    // A thief's address goes with the secret, also if an agent reports it late.
+    let thief = seen(&cluster, "10.0.0.2");
+    cluster.accept(thief.clone());
+    cluster.accept(secure(secret("two")));
+    cluster.accept(change(SecretChange::FinishRotation));
+    cluster.accept(thief);
+    cluster.accept(seen(&cluster, "10.0.0.1"));
     let holder = Holder::Host(host());
     let required = cluster.state.map.secrets[&holder].required.clone();
     cluster.state.drop_secrets(&holder);
@@ -167,6 +304,7 @@ fn a_host_whose_secret_was_lost_is_readmitted_from_where_it_has_proved_that_secr
     cluster.state.map_changed();
     assert!(cluster.state.map.can_readmit(&host()));
     cluster.accept(ProofCommand::Readmit.into());
+    assert_eq!(severity(&cluster, "host_readmitted"), Some(Severity::Warning));
     assert!(
         !cluster.state.map.has_secrets(&host())
             && admits(&cluster, "10.0.0.1")

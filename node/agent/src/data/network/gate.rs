@@ -200,8 +200,8 @@ struct Connection {
     party: Party,
     /// Of the subsystem in the last Connect.
     purpose: Cell<Purpose>,
-    /// The host whose Connect to a volume is under way, and whether that host has to prove a secret.
-    connecting: Cell<Option<(Nqn, bool)>>,
+    /// The host whose Connect to a volume is under way.
+    connecting: Cell<Option<Nqn>>,
     listed: Cell<Option<Listed>>,
 }
 
@@ -253,9 +253,7 @@ impl Authorizer for Connection {
             self.purpose.set(purpose);
             if let (Party::Host(host), Purpose::Hosts) = (&self.party, purpose) {
                 let is_volume = names.subnqn != Nqn::discovery();
-                let connecting =
-                    is_volume.then(|| (names.hostnqn.clone(), host.needs_secret(&names.hostnqn)));
-                self.connecting.set(connecting);
+                self.connecting.set(is_volume.then(|| names.hostnqn.clone()));
                 return host.authorize(&names);
             }
             self.check(purpose, &names).await.map_err(|denial| {
@@ -296,10 +294,8 @@ impl Authorizer for Connection {
     fn connected(&self, association: AssociationHandle) {
         if self.purpose.get() != Purpose::Hosts {
             self.keep_or_close(association);
-        } else if let (Party::Host(host), Some((name, has_proved_secret))) =
-            (&self.party, self.connecting.take())
-        {
-            self.listed.set(Some(host.list(name, has_proved_secret)));
+        } else if let (Party::Host(host), Some(name)) = (&self.party, self.connecting.take()) {
+            self.listed.set(Some(host.list(name)));
         }
     }
 }
