@@ -285,8 +285,9 @@ async fn connect(call: &Call) -> Result<Reply> {
         ..HostSpec::from(&connection.host)
     };
     let attached = match (volumes::split(&connection.volume), may_write) {
-        ((_, None), None | Some(true)) | ((_, Some(_)), None | Some(false)) => {
-            client.attach_host(&connection.volume, spec).await?
+        ((volume, None), None | Some(true)) => client.attach_host(volume, spec).await?,
+        ((volume, Some(snapshot)), None | Some(false)) => {
+            client.attach_host(&format!("{volume}@{snapshot}"), spec).await?
         }
         _ => {
             return Err(Failure::bad_request(

@@ -106,13 +106,10 @@ fn running_attachments_get_secrets_and_tls_and_then_all_hosts_need_a_secret() {
     assert_eq!(check(&agents, "adapter_without_secret"), None);
     wait_for_denial(&agents, "v", &host, "connected without TLS");
 
-    run(&agents, "volume attach v --host nqn.2014-08.org.example:other");
-    let advice = Advice::of(Code::HostWithoutSecret, &agents);
-    advice.run(&agents, "host secret generate", "");
-    advice.expect_gone(&agents);
-    run(&agents, "volume detach v --host nqn.2014-08.org.example:other");
-
-    run(&agents, &format!("volume attach v --host {HOSTNQN}"));
+    run(
+        &agents,
+        &format!("volume attach v --host {HOSTNQN} --no-authentication"),
+    );
     assert_eq!(
         check(&agents, "host_without_secret").unwrap()["subjects"],
         json!([HOSTNQN])
@@ -124,11 +121,15 @@ fn running_attachments_get_secrets_and_tls_and_then_all_hosts_need_a_secret() {
     );
     expect_refusal(
         &agents,
-        &format!("volume attach v --host {HOSTNQN}"),
+        &format!("volume attach v --host {HOSTNQN} --from 127.0.0.1"),
         4,
-        "weft host secret generate",
+        "which this cluster requires",
     );
     wait_for_denial(&agents, "v", &json!(HOSTNQN), "which this cluster requires");
+    assert_eq!(
+        run(&agents, &format!("volume attach v --host {HOSTNQN}"))["proof"],
+        "secret"
+    );
 }
 
 #[test]

@@ -481,7 +481,10 @@ fn pods_keep_their_data_through_restarts_expansions_and_clones() {
             Code::FailedPrecondition
         );
         let pod = one.mount("v", &xfs, secrets).await;
-        assert_eq!(run(&agents, "host secret list")[0]["nqn"], one.id().await);
+        assert_eq!(
+            run(&agents, "host secret list")[0]["nqn"],
+            "nqn.2026-11.io.weft:csi:one"
+        );
 
         drop(one);
         fs::write(pod.join("file"), &pattern(1, 1)[..]).unwrap();

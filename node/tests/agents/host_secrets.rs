@@ -145,11 +145,11 @@ fn a_host_needs_its_secret_on_every_path_and_keeps_working_through_a_rotation() 
 
     let attach = ["volume", "attach", "v", "--host", HOSTNQN];
     let text = agents.weft(&attach).unwrap();
-    let options = format!(
-        "-l -1 --dhchap-secret {} --dhchap-ctrl-secret DHHC-1:01:",
-        old.host.expose()
-    );
-    assert_eq!(String::from_utf8_lossy(&text.stdout).matches(&options).count(), 3);
+    let printed = String::from_utf8_lossy(&text.stdout);
+    let with_secret = Vec::from_iter(printed.lines().filter(|line| line.contains("DHHC-1:01:")));
+    assert_eq!(with_secret[0], format!("DHCHAP_SECRET={}", old.host.expose()));
+    assert!(with_secret.len() == 2 && with_secret[1].starts_with("DHCHAP_CTRL_SECRET="));
+    assert_eq!(printed.matches("> /dev/nvme-fabrics").count(), 3);
     assert!(String::from_utf8_lossy(&text.stderr).contains("the cluster is open"));
 
     let forwarder = (agents.owner("v").unwrap() + 1) % 3;
@@ -374,8 +374,10 @@ fn an_external_drive_authenticates_and_a_recovery_serves_no_host_without_its_sec
     *secrets.0.lock().unwrap() = new;
     agents.weft_ok(&["drive", "secret", "finish", "box-1"]).unwrap();
 
-    let has_host = |agents: &Agents| labels(agents).iter().all(|label| label.contains(HOSTNQN));
-    agents.wait_until("the catalogs name the host", has_host).unwrap();
+    // A move writes a root, which then says that the host has a secret.
+    let next = &agents.list[(agents.owner("v").unwrap() + 1) % 3].config.name;
+    agents.weft_ok(&["volume", "move", "v", "--to", next]).unwrap();
+    crate::recovery::wait_for_catalogs(&agents, SUBNQN);
     (0..3).for_each(|node| agents.kill(node).unwrap());
     for node in 0..3 {
         fs::remove_dir_all(&agents.list[node].config.data_dir).unwrap();

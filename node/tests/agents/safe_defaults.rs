@@ -144,12 +144,21 @@ for agent_address in 127.0.0.1:7420 192.0.2.1:7420; do
 done
 fails secret other ./weft init --name c --agent 192.0.2.1:7420
 fails secret other ./weft recover --yes
+echo 0123456789abcdefghij > wrong
+fails secret other ./weft init --name c --agent 192.0.2.1:7420 --bootstrap-secret-file wrong
 create() { other curl --fail-with-body --json "{\"agent\": \"192.0.2.1:7420\", \"name\": \"c\", $1}" 192.0.2.1:8420/api/v1/cluster; }
 fails secret create '"secure": false'
 fails TLS create "\"bootstrap_secret\": \"$(cat bootstrap-secret)\""
 other ./weft init --name c --agent 192.0.2.1:7420 --bootstrap-secret-file bootstrap-secret
 other ./weft volume list
 fails "access denied" ./weft volume list
+mkdir second
+truncate --size 256M second/drive
+./weft setup --no-start --name n2 --address 192.0.2.9 --drive second/drive --config second/agent.toml --data-dir second/data
+sed -i 's/^control_on_loopback = true/control_on_loopback = false/' second/agent.toml
+./weft agent --config second/agent.toml 2> second/log & agent="$agent $!"
+fails secret other ./weft join --agent 192.0.2.9:7420 --bootstrap-secret-file bootstrap-secret
+other ./weft join --agent 192.0.2.9:7420 --bootstrap-secret-file second/bootstrap-secret
 "#,
     );
 }

@@ -117,9 +117,10 @@ fn under_io(agents: &Agents, subnqn: &Nqn, work: impl FnOnce() + Send) {
     });
 }
 
+/// `safe_defaults.rs` has the callers that need the bootstrap secret, which takes another machine or user.
 #[test]
 #[ignore = ".ci/full slow"]
-fn nodes_join_by_an_administrator_or_a_token_and_a_bootstrap_secret_keeps_others_from_them() {
+fn nodes_join_by_an_administrator_or_a_token() {
     let directory = folder();
     let mut agents = agents(directory.path(), 4, 128);
     let addresses = agents.control_addresses();
@@ -127,10 +128,7 @@ fn nodes_join_by_an_administrator_or_a_token_and_a_bootstrap_secret_keeps_others
         fs::write(directory.path().join(name), text).unwrap();
         directory.path().join(name).display().to_string()
     };
-    let (secret, wrong) = (
-        file("secret", "0123456789abcdefghij\n"),
-        file("wrong", "0123456789abcdefghiX"),
-    );
+    let secret = file("secret", "0123456789abcdefghij\n");
     for node in [0, 1] {
         restart_with(
             &mut agents,
@@ -141,13 +139,6 @@ fn nodes_join_by_an_administrator_or_a_token_and_a_bootstrap_secret_keeps_others
     wait_until_listening(&agents, 2);
     let init = ["init", "--agent", &addresses[0], "--name", "c"];
     let run = |command: &[&str], more: &[&str]| agents.weft(&[command, more].concat()).unwrap();
-    expect_failure(&run(&init, &[]), 4, "--bootstrap-secret-file");
-    expect_failure(&run(&init, &["--secure"]), 4, "--bootstrap-secret-file");
-    expect_failure(
-        &run(&init, &["--secure", "--bootstrap-secret-file", &wrong]),
-        5,
-        "another bootstrap secret",
-    );
     let secure = [
         &init[..],
         &["--secure", "--if-not-exists", "--bootstrap-secret-file", &secret],
@@ -161,7 +152,6 @@ fn nodes_join_by_an_administrator_or_a_token_and_a_bootstrap_secret_keeps_others
     }
 
     let join = |node: usize| ["join", "--agent", &addresses[node]];
-    expect_failure(&run(&join(1), &[]), 4, "--bootstrap-secret-file");
     assert!(
         run(&join(1), &["--bootstrap-secret-file", &secret])
             .status
