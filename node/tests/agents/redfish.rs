@@ -84,8 +84,10 @@ fn a_session_creates_attaches_and_deletes_a_volume_and_every_link_leads_somewher
     ];
     assert_eq!(
         run(&agents, "host list"),
-        json!([{ "host": HOSTNQN, "volumes": ["v", "v@s"] }])
+        json!([{ "host": HOSTNQN, "volumes": ["v", "v@s"], "proof": "secret", "from": [] }])
     );
+    let first_line = made[0]["Oem"]["Weft"]["Commands"][0].as_str().unwrap();
+    assert!(first_line.starts_with("DHCHAP_SECRET=DHHC-1:"));
 
     let mut paths = vec!["/redfish/v1/".to_owned()];
     for index in 0.. {

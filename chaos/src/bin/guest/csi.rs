@@ -46,6 +46,8 @@ pub(super) fn test(program: &Path) -> anyhow::Result<()> {
         .block_on(node.node_get_info(Empty {}))?
         .into_inner()
         .node_id;
+    // With an administrator's secrets, a node connects under its name without the key.
+    let host = host.parse::<weft_proto::nqn::Nqn>()?.plain().to_string();
     agents.weft_ok(&["volume", "create", "v", "--size", "64MiB", "--ec", "2+1"])?;
     let secrets = agents.weft_json(&["host", "secret", "generate", &host])?;
     let attached = agents.weft_json(&["volume", "attach", "v", "--host", &host])?;
