@@ -123,7 +123,9 @@ class TestDriver(test.TestCase):
         info = self.info(volume)
         assert (info["size_bytes"], info["block_bytes"]) == (2 << 30, 512)
         assert (info["compression"], info["qos"]["max_iops"], info["allowed_hosts"]) == ("lz4", 500, [HOST["nqn"]])
-        assert [(host["proof"], host["from"]) for host in self.cluster.weft("host", "list")] == [("address", [HOST["ip"]])]
+        assert [(host["proof"], host["from"]) for host in self.cluster.weft("host", "list")] == [
+            ("address", [HOST["ip"]])
+        ]
 
         assert connection["driver_volume_type"] == "nvmeof"
         (target,) = nvmeof.NVMeOFConnProps(connection["data"]).targets

@@ -322,7 +322,9 @@ def test_a_released_installation_is_upgraded(chart: Installation, tmp_path: Path
     chart.install("image=weft:released", *["credentialSecret="] * (not is_secure), chart=tmp_path / "released")
     wait_until(lambda: all(listens(address(node), 7420) for node in STORAGE))
     first, others = AGENTS.split(",", 1)
-    cluster = chart.weft("init", "--name=prod", "--agent", first, "--join", others, "--secure" if is_secure else "--open")
+    cluster = chart.weft(
+        "init", "--name=prod", "--agent", first, "--join", others, "--secure" if is_secure else "--open"
+    )
     wait_until(chart.is_whole)
     chart.weft("volume", "create", "data", "--size", "64MiB", "--ec", "2+1")
     if is_secure:

@@ -34,9 +34,9 @@ pub(crate) struct View {
     pub(crate) credentials: Vec<Credential>,
     /// Only an agent has one.
     pub(crate) trust: Option<Arc<TrustList>>,
-    /// Of an agent in no cluster, or of one attempt to call such an agent.
+    /// Set for an agent in no cluster, or for one attempt to call such an agent.
     pub(crate) bootstrap: Option<BootstrapSecret>,
-    /// Of a client that also calls agents which are in no cluster.
+    /// Set for a client that also calls agents which are in no cluster.
     offered: Option<Bootstrap>,
     pub(crate) token: Option<(JoinToken, BareKey)>,
     /// Whether connections may do without TLS if the server has none.

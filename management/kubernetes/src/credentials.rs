@@ -168,7 +168,8 @@ pub(crate) async fn keep_scraper(release: &Release, cluster: &Cluster) -> anyhow
     if !cluster.map.supports(Feature::PrivateMetrics) {
         return Ok(());
     }
-    let (client, name) = (&cluster.client, release.name("metrics"));
+    let client = &cluster.client;
+    let name = release.name("metrics");
     let stored = Stored::read(release, &name).await?;
     let registered = client.credentials().await?;
     let is_valid = |stored: &&Stored| {

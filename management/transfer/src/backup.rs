@@ -88,7 +88,7 @@ impl Backups {
     }
 
     async fn open_or_create(&self) -> Result<Repository> {
-        let (location, keys) = (&self.location, &self.keys);
+        let Self { location, keys, .. } = self;
         if !keys.is_empty() || self.no_encrypt || matches!(location, Location::Directory(_)) {
             return Repository::open_or_create(location, keys)
                 .await

@@ -216,7 +216,7 @@ impl ClusterState {
         }
         if let Holder::Host(host) = &holder {
             let mut record = self.map.host_record(host);
-            // Weft's own tools need the secrets of a host with a key, whoever has chosen them.
+            // Weft's own tools need the secrets of a host with a key, also those that an administrator has chosen.
             let has_key = host.keyed_suffix().is_some();
             record.is_disowned |= has_new && !has_key && record.creator.is_some();
             if ends_rotation && !has_key {

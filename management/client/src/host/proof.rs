@@ -294,7 +294,8 @@ impl Client {
     /// # Errors
     /// `Refused` after `timeout`, or if a path was lost meanwhile. The host can then connect as before.
     pub async fn finish_securing(&self, securing: Securing, timeout: Duration) -> Result<HostProof> {
-        let (Securing { host, latest, .. }, began) = (&securing, Instant::now());
+        let Securing { host, latest, .. } = &securing;
+        let began = Instant::now();
         let unfinished = |reason: String| {
             Error::refused(format!("{reason}, so host {host} can still connect as before"))
                 .with_hint("run this command again, and on the host what it prints")

@@ -320,8 +320,7 @@ fn the_removal_of_a_node_asks_for_new_secrets_until_they_are_rotated() {
     cluster.state.map_changed();
     cluster.accept(secure(secret("two")));
     assert_eq!(severity(&cluster, "secret_exposed"), Some(Severity::Warning));
-    let (holder, change) = (Holder::Host(host()), SecretChange::FinishRotation);
-    cluster.accept(Command::Secret(SecretCommand { holder, change }));
+    cluster.accept(change(SecretChange::FinishRotation));
     assert_eq!(severity(&cluster, "secret_exposed"), None);
     assert_eq!(current(&cluster), Some(secret("two")));
 }
