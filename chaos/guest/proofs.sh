@@ -44,7 +44,8 @@ weft credential create operator --role volume-operator --pool default --out /tmp
 weft --credential /tmp/operator.pem volume attach new --host "$NQN" $FROM | sh
 weft volume map later
 are_back new later
-works new "$(disk new)" && works later /dev/weft/later || fail "a new volume does not work"
+works new "$(disk new)" || fail "the new volume does not work"
+works later /dev/weft/later || fail "the new mapping does not work"
 [ "$(proofs)" = "$PROOF $PROOF" ] || fail "the proofs are $(proofs)"
 ! find /sys/class/nvme/*/ /etc/nvme -maxdepth 1 -type f -perm -004 -print0 | xargs -0 grep -s DHHC-1 || fail "others can read a secret"
 
