@@ -129,13 +129,15 @@ class Database:
             self.guest.shell(line)
 
     def prepare_paths(self, site, volume):
-        """Runs the line of `weft volume attach` that inserts a TLS key, if there is one. Returns those that connect."""
+        """Runs the lines of `weft volume attach` that set secrets or insert a TLS key. Returns those that connect."""
         printed = site.attempt("volume", "attach", volume, "--host", HOST)
         lines = [line.strip() for line in printed.stdout.splitlines()]
         for line in lines:
-            if line.endswith("--insert"):
+            if line.endswith("--insert") or line.startswith(("DHCHAP_", "TLS_KEY=")):
                 self.guest.shell(line)
         lines = [line for line in lines if line.startswith("nvme connect")]
+        # Without TLS the printed lines write to the kernel, and take no further options.
+        lines = lines or site.weft("volume", "attach", volume, "--host", HOST)["connect"]
         assert len(lines) == len(site.servers), printed
         return lines
 

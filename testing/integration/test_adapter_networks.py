@@ -49,13 +49,19 @@ def test_an_administrator_needs_only_the_management_network(network, tmp_path):
 
         config = f'name = "n1"\ndata_dir = "{tmp_path}/data"\ncontrol_listen = "{network}.1:7420"\n'
         config += f'nvme_listen = "{STORAGE}.1:4420"\ndiscovery_listen = "{STORAGE}.1:8009"\n'
+        secret = tmp_path / "secret"
+        secret.touch(0o600)
+        secret.write_text("0123456789abcdef" * 2)
+        config += f'[join]\nbootstrap_secret_file = "{secret}"\n'
         for drive in range(3):
             run("truncate", "--size=1G", tmp_path / f"drive{drive}")
             config += f'[[drive]]\npath = "{tmp_path}/drive{drive}"\n'
         (tmp_path / "agent.toml").write_text(config)
         start(server, "agent", "--config", tmp_path / "agent.toml")
         wait_until(lambda: listens(f"{network}.1", 7420))
-        weft("init", "--name", "prod", "--agent", f"{network}.1:7420", "--voters", "1", "--secure")
+        weft(
+            "init", "--name", "prod", "--agent", f"{network}.1:7420", "--voters", "1", "--bootstrap-secret-file", secret
+        )
         weft("volume", "create", "vm", "--size", "64MiB")
         weft("credential", "create", "hv1", "--role", "read-only", "--out", tmp_path / "hv1.pem")
 

@@ -175,7 +175,10 @@ impl Trials<'_> {
         survives: &Json,
         pools: &Json,
     ) -> anyhow::Result<()> {
-        let attached = self.json(&format!("volume attach {volume} --host {}", host_nqn(HOST)))?;
+        let attached = self.json(&format!(
+            "volume attach {volume} --host {} --no-authentication",
+            host_nqn(HOST)
+        ))?;
         let subnqn = attached["subnqn"].as_str().context("no NQN")?.parse()?;
         let files = self.draw_needless_drives(survives, pools)?;
         let situation = format!(

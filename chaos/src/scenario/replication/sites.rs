@@ -260,7 +260,10 @@ impl Sites {
 
     pub(super) fn attach(&self) -> anyhow::Result<Paths> {
         let attach = |volume: &&str| {
-            let attached = self.at_primary(&format!("volume attach {volume} --host {}", host_nqn(0)))?;
+            let attached = self.at_primary(&format!(
+                "volume attach {volume} --host {} --no-authentication",
+                host_nqn(0)
+            ))?;
             self.agents[self.primary].wait_until_served(volume)?;
             Ok(attached["subnqn"]
                 .as_str()
