@@ -114,7 +114,10 @@ impl Operator {
     }
 
     fn attach(&self, source: &str) -> anyhow::Result<Nqn> {
-        let attached = self.json(&format!("volume attach {source} --host {}", host_nqn(HOST)))?;
+        let attached = self.json(&format!(
+            "volume attach {source} --host {} --no-authentication",
+            host_nqn(HOST)
+        ))?;
         Ok(attached["subnqn"].as_str().context("no NQN")?.parse()?)
     }
 
