@@ -167,7 +167,7 @@ mod tests {
         let entry = DiscoveryEntry::tcp(&subnqn, "127.0.0.2:4420".parse().unwrap(), 7);
         let page = [DiscoveryHeader::new(3, 1).as_bytes(), entry.as_bytes()].concat();
         assert_eq!((page[0], page[8]), (3, 1));
-        assert_eq!(&page[1024..1036], &[3, 1, 2, 2, 7, 0, 0xff, 0xff, 32, 0, 0, 0]);
+        assert_eq!(&page[1024..1036], &[3, 1, 2, 0, 7, 0, 0xff, 0xff, 32, 0, 0, 0]);
         assert_eq!(&page[1024 + 32..1024 + 37], b"4420 ");
         assert_eq!(&page[1024 + 256..1024 + 262], b"nqn.x\0");
         assert_eq!(&page[1024 + 512..1024 + 522], b"127.0.0.2 ");

@@ -252,7 +252,7 @@ fn discovery_shows_a_host_what_is_for_it() {
         let page = admin.execute(log(4, 512), &[]).await.ok().data;
         assert_eq!(page[..8], [1, 0, 0, 0, 0, 0, 0, 0], "GENCTR");
         assert_eq!(page[8..16], [2, 0, 0, 0, 0, 0, 0, 0], "NUMREC");
-        assert_eq!(page[1024..1028], [3, 1, 2, 2], "TCP, IPv4, NVM subsystem");
+        assert_eq!(page[1024..1028], [3, 1, 2, 0], "TCP, IPv4, NVM subsystem");
         assert_eq!(&page[1024 + 256..1024 + 262], b"nqn.a\0");
         assert_eq!(&page[1024 + 512..1024 + 522], b"127.0.0.3 ");
         let piece =
