@@ -47,13 +47,18 @@ impl Agents {
     /// Builds `weft --cluster <all agents> ARGUMENTS` without running it, for a caller that does not want to wait.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.options.program);
-        if let Some(file) = self.bootstrap_secret_file() {
-            command.arg("--bootstrap-secret-file").arg(file);
-        }
         command
             .arg("--cluster")
             .arg(self.control_addresses().join(","))
-            .args(arguments)
+            .args(arguments);
+        // Last, because `weft-chaos` acts as `weft` only if a command follows the addresses.
+        let calls_new_agents = ["init", "join", "recover"]
+            .iter()
+            .any(|name| arguments.contains(name));
+        if let Some(file) = self.bootstrap_secret_file().filter(|_| calls_new_agents) {
+            command.arg("--bootstrap-secret-file").arg(file);
+        }
+        command
             .env("XDG_CONFIG_HOME", self.config_home())
             .envs(&self.environment)
             .env_remove("WEFT_CREDENTIAL")
