@@ -232,11 +232,11 @@ fn form(
         agents.set_hand_overs(&[HandOver::Always, HandOver::Saturated, HandOver::Saturated]);
     }
     agents.set_transport(args.transport);
+    // The first release has no secure clusters.
+    agents.set_secure(!is_first_release);
     for _ in 0..NODES {
         agents.add()?;
     }
-    // The first release has no secure clusters.
-    agents.set_secure(!is_first_release);
     agents.form(VOTERS)?;
     Ok(agents)
 }
