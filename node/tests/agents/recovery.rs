@@ -67,10 +67,15 @@ pub(crate) fn lose_data_dir(agents: &Agents, node: usize) {
 /// Waits until every label's catalog has `text`.
 pub(crate) fn wait_for_catalogs(agents: &Agents, text: &str) {
     let has_it = |agent: &weft_node::local_cluster::Agent| {
-        let mut body = vec![0; 8192];
         let drive = fs::File::open(&agent.config.drives[0].path).unwrap();
-        std::os::unix::fs::FileExt::read_exact_at(&drive, &mut body, 4096).unwrap();
-        String::from_utf8_lossy(&body).contains(text)
+        // A copy's body is written before its header, so only the second body shows that one copy is whole.
+        [0, (drive.metadata().unwrap().len() >> 20 << 20) - (1 << 20)]
+            .into_iter()
+            .all(|copy| {
+                let mut body = vec![0; 8192];
+                std::os::unix::fs::FileExt::read_exact_at(&drive, &mut body, copy + 4096).unwrap();
+                String::from_utf8_lossy(&body).contains(text)
+            })
     };
     agents
         .wait_until(text, |agents| agents.list.iter().all(has_it))

@@ -75,6 +75,16 @@ fn write_catalog(label: &mut Label, map: &ClusterMap) {
 }
 
 impl LocalDrive {
+    /// Gives a label that has no catalog one. A drive then never holds a secure cluster's data without saying so.
+    pub(super) async fn ensure_catalog(&self, map: &ClusterMap) -> anyhow::Result<()> {
+        let write_first = |label: &mut Label| {
+            if !map.security.is_open() && map.outdated.is_none() && catalog_in(label).is_none() {
+                write_catalog(label, map);
+            }
+        };
+        self.change_label(write_first).await
+    }
+
     /// Refuses a drive with the label of a secure cluster. Call it before an open cluster gets the drive.
     pub(super) fn expect_no_secure_label(&self) -> anyhow::Result<()> {
         let label = self.label.borrow();

@@ -452,6 +452,7 @@ impl LocalDrives {
         }
         Locations::record(&self.data_dir, &local.path, uuid).await;
         local.persist_id(known.id, self.records.node).await?;
+        local.ensure_catalog(map).await?;
         let label = local.label.borrow().clone()?.label;
         // The label predates the drive's growth, so the label's last copy lies among the chunks.
         if label.chunks_end_mib < known.end_mib {
