@@ -264,7 +264,7 @@ impl Client {
             // Only an administrator can ask, and a node that is down has no connections.
             && let Ok(connections) = self.host_connections(&map, &host, false).await
         {
-            proof::check_addresses(&host, connections, networks)?;
+            proof::check_addresses(&host, &connections, networks)?;
         }
         let command = match (spec.authentication.proof().filter(|_| takes_proof), snapshot) {
             (Some(proof), _) => ProofCommand::Attach {

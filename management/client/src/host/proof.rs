@@ -139,6 +139,9 @@ pub struct Securing {
     /// The number of the host's latest connection at the beginning, for each node to which the host was connected.
     #[serde(skip)]
     latest: BTreeMap<String, u64>,
+    /// Where the host was connected from at the beginning.
+    #[serde(skip)]
+    addresses: BTreeSet<IpAddr>,
     /// Whether the host has a secret that stays valid until the end.
     #[serde(skip)]
     is_rotation: bool,
@@ -210,7 +213,7 @@ impl Client {
     pub async fn bind_host(&self, host: &Nqn, networks: BTreeSet<Network>) -> Result<HostProof> {
         let map = self.map_for_securing(host).await?;
         check_not_plain_csi(&map, host)?;
-        check_addresses(host, self.host_connections(&map, host, true).await?, &networks)?;
+        check_addresses(host, &self.host_connections(&map, host, true).await?, &networks)?;
         self.set_proof(host, Proof::From(networks)).await
     }
 
@@ -256,9 +259,13 @@ impl Client {
                     .with_hint("change its secrets with `weft host secret rotate`"),
             );
         }
-        let connections = self.host_connections(&map, host, true).await?.into_iter();
-        let latest =
-            BTreeMap::from_iter(connections.filter_map(|(node, found)| Some((node, *found.numbers.last()?))));
+        let connections = self.host_connections(&map, host, true).await?;
+        let addresses = addresses_of(&connections);
+        let latest = BTreeMap::from_iter(
+            connections
+                .into_iter()
+                .filter_map(|(node, found)| Some((node, *found.numbers.last()?))),
+        );
         if latest.is_empty() {
             let shown = weft_state::names::shell_word(&host.to_string());
             return Err(Error::refused(format!("host {host} is not connected, so nothing would show that it has the secret"))
@@ -285,6 +292,7 @@ impl Client {
             commands: lines,
             secret,
             latest,
+            addresses,
             is_rotation,
         })
     }
@@ -292,7 +300,8 @@ impl Client {
     /// Waits until the host has replaced all its paths, and then requires the new secret.
     ///
     /// # Errors
-    /// `Refused` after `timeout`, or if a path was lost meanwhile. The host can then connect as before.
+    /// `Refused` after `timeout`, or if a path was lost or a new address has connected meanwhile. The host can then
+    /// connect as before.
     pub async fn finish_securing(&self, securing: Securing, timeout: Duration) -> Result<HostProof> {
         let Securing { host, latest, .. } = &securing;
         let began = Instant::now();
@@ -303,6 +312,7 @@ impl Client {
         let map = self.map_without_volumes().await?;
         loop {
             let connections = self.host_connections(&map, host, true).await?;
+            check_no_newcomer(host, &securing.addresses, &connections)?;
             // The commands open each new path beside the old one. A path that was lost comes back without the secret.
             let has_lost_path = |(node, found): &&(String, HostConnections)| {
                 found.numbers.is_empty() && latest.contains_key(node)
@@ -350,13 +360,38 @@ impl Client {
     }
 }
 
+fn addresses_of(connections: &[(String, HostConnections)]) -> BTreeSet<IpAddr> {
+    BTreeSet::from_iter(
+        connections
+            .iter()
+            .flat_map(|(_, found)| &found.addresses)
+            .copied(),
+    )
+}
+
+/// Fails if `host` has a connection from an address that is not `known`. That connection would outlast the change
+/// without having proved the new secret.
+fn check_no_newcomer(
+    host: &Nqn,
+    known: &BTreeSet<IpAddr>,
+    connections: &[(String, HostConnections)],
+) -> Result<()> {
+    let Some(address) = addresses_of(connections).difference(known).next().copied() else {
+        return Ok(());
+    };
+    Err(Error::refused(format!(
+        "{address} has connected as host {host} meanwhile, and would stay connected without the new secret"
+    ))
+    .with_hint("if that address is the host's, run this command again; otherwise detach the host"))
+}
+
 /// Fails if `host` has a connection from outside `networks`.
 pub(super) fn check_addresses(
     host: &Nqn,
-    connections: Vec<(String, HostConnections)>,
+    connections: &[(String, HostConnections)],
     networks: &BTreeSet<Network>,
 ) -> Result<()> {
-    let mut addresses = BTreeSet::from_iter(connections.into_iter().flat_map(|(_, found)| found.addresses));
+    let mut addresses = addresses_of(connections);
     addresses.retain(|address| !networks.iter().any(|network| network.contains(*address)));
     if !addresses.is_empty() {
         let others = network::list(&Vec::from_iter(addresses.into_iter().map(Network::from)));
@@ -377,4 +412,28 @@ fn check_not_plain_csi(map: &ClusterMap, host: &Nqn) -> Result<()> {
         .with_hint(map.how_to_secure(host)));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_machine_that_connects_while_a_host_is_secured_ends_the_attempt() {
+        let host: Nqn = "nqn.2014-08.org.example:db".parse().unwrap();
+        let from = |address: &str| {
+            let found = HostConnections {
+                addresses: [address.parse().unwrap()].into(),
+                numbers: [7].into(),
+            };
+            ("n1".to_owned(), found)
+        };
+        let known = addresses_of(&[from("192.0.2.1")]);
+        check_no_newcomer(&host, &known, &[from("192.0.2.1")]).unwrap();
+        let refusal = check_no_newcomer(&host, &known, &[from("192.0.2.1"), from("192.0.2.2")]).unwrap_err();
+        assert!(
+            refusal.to_string().starts_with("192.0.2.2 has connected"),
+            "{refusal}"
+        );
+    }
 }
