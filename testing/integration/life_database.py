@@ -133,7 +133,7 @@ class Database:
         printed = site.attempt("volume", "attach", volume, "--host", HOST)
         lines = [line.strip() for line in printed.stdout.splitlines()]
         for line in lines:
-            if line.endswith("--insert") or line.startswith(("DHCHAP_", "TLS_KEY=")):
+            if line.endswith("--insert") or line.startswith("DHCHAP_"):
                 self.guest.shell(line)
         lines = [line for line in lines if line.startswith("nvme connect")]
         # Without TLS the printed lines write to the kernel, and take no further options.

@@ -175,15 +175,20 @@ impl HostAttachment {
         self
     }
 
-    /// Returns all commands to run on the host. The first ones set the variables of `secrets`.
+    /// Returns all commands to run on the host. The first ones set the variables of `secrets`, unless the host has a TLS key.
     #[must_use]
     pub fn commands_with(&self, secrets: &SecretSet) -> Vec<String> {
+        if self.secrets.contains(&Kind::TlsPsk) {
+            // nvme-cli takes the key only as an argument, so a variable would hide nothing. Each line works by itself.
+            let lines = self.prepare.iter().chain(&self.connect);
+            return lines.map(|line| commands::with_values(line, secrets)).collect();
+        }
         let mut lines = Vec::from_iter(commands::assignments(secrets));
         if self.proof.proof == ProofKind::Address {
             lines.push(format!("modprobe nvme-{}", self.transport));
         }
-        if self.secrets.is_empty() || self.secrets.contains(&Kind::TlsPsk) {
-            lines.extend(self.prepare.iter().chain(&self.connect).cloned());
+        if self.secrets.is_empty() {
+            lines.extend(self.connect.iter().cloned());
         } else {
             lines.extend((!secrets.contains_key(&Kind::Host)).then(|| commands::load_line(self.cluster)));
             lines.extend(commands::store_lines(self.cluster, &self.host));

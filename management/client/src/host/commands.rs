@@ -91,6 +91,13 @@ pub(super) fn assignments(secrets: &SecretSet) -> impl Iterator<Item = String> {
         .map(|(kind, secret)| format!("{}={}", secret_variable(*kind), secret.expose()))
 }
 
+/// Returns `line` with `secrets` in place of their variables.
+pub(super) fn with_values(line: &str, secrets: &SecretSet) -> String {
+    secrets.iter().fold(line.to_owned(), |line, (kind, secret)| {
+        line.replace(&reference(*kind), secret.expose())
+    })
+}
+
 fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
