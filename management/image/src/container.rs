@@ -10,6 +10,7 @@ use flate2::{Decompress, FlushDecompress, Status};
 
 use crate::CHUNK_BYTES;
 use crate::disk::Step;
+use crate::doubts::Doubts;
 use crate::error::{Error, Result, damaged, truncated};
 use crate::format::Layout;
 use crate::signature::SIGNATURE_BYTES;
@@ -62,14 +63,14 @@ enum LayoutHeader {
 }
 
 impl Header {
-    pub(crate) fn parse(layout: Layout, head: &[u8], warnings: &mut Vec<String>) -> Result<Self> {
+    pub(crate) fn parse(layout: Layout, head: &[u8], doubts: &mut Doubts) -> Result<Self> {
         if head.len() < SIGNATURE_BYTES {
             return Err(truncated("it ends inside its header"));
         }
         Ok(Self(if layout == Layout::Qcow2 {
-            LayoutHeader::Qcow2(qcow2::Header::parse(head, warnings)?)
+            LayoutHeader::Qcow2(qcow2::Header::parse(head, doubts)?)
         } else {
-            LayoutHeader::Vmdk(vmdk::Header::parse(head, warnings)?)
+            LayoutHeader::Vmdk(vmdk::Header::parse(head, doubts)?)
         }))
     }
 
@@ -143,7 +144,7 @@ impl Container {
     }
 }
 
-const UNCLEAN_WARNING: &str = "is in use or was not closed cleanly, so its latest writes may be missing";
+const UNCLEAN: &str = "is in use or was not closed cleanly, so its latest writes may be missing";
 
 /// Decompresses one complete stream of at most `limit` bytes, and ignores the input after it.
 fn inflate(input: &[u8], has_zlib_header: bool, limit: u64) -> Option<Vec<u8>> {

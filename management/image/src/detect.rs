@@ -36,6 +36,22 @@ impl Claim {
         }
     }
 
+    /// Returns the format other than raw that the extension of `name` stands for, such as "a qcow2 file".
+    pub(crate) fn other_than_raw(name: &str) -> Option<&'static str> {
+        let claim = Self::new(&Options {
+            file_name: Some(name.to_owned()),
+            ..Options::default()
+        });
+        let layout = claim.named.layout.filter(|layout| *layout != Layout::Raw);
+        let foreign = claim.named_foreign.map(|format| format.noun);
+        claim
+            .named
+            .packing
+            .map(Packing::noun)
+            .or(layout.map(Layout::noun))
+            .or(foreign)
+    }
+
     fn declared_layout(&self) -> Option<Layout> {
         self.declared?.layout
     }

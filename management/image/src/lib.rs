@@ -7,6 +7,7 @@ mod checksum;
 mod container;
 mod detect;
 mod disk;
+mod doubts;
 mod error;
 mod fields;
 mod format;

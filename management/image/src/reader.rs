@@ -7,9 +7,10 @@ use crate::checksum::{Checksum, Hasher};
 use crate::container::{Container, Header};
 use crate::detect::Claim;
 use crate::disk::{Disk, check_size};
+use crate::doubts::Doubts;
 use crate::error::{Error, Result, refused, truncated};
-use crate::format::{Format, Layout, Packing};
-use crate::partitions::{Partitions, Shortfall};
+use crate::format::{Format, Layout};
+use crate::partitions::Partitions;
 use crate::signature::{SIGNATURE_BYTES, Signature};
 use crate::source::{Input, Source};
 use crate::unpack::Unpacker;
@@ -24,7 +25,7 @@ pub struct Options {
     pub file_name: Option<String>,
     /// The declared format, which takes precedence over the extensions.
     pub format: Option<Format>,
-    /// Accepts a disk that ends inside a partition. Without `format`, it also takes the bytes as they are.
+    /// Accepts an image that looks truncated or was not closed. Without `format`, it also takes the bytes as they are.
     pub force: bool,
     /// The expected checksum of the input. It is verified even with `no_checksum`.
     pub checksum: Option<Checksum>,
@@ -59,11 +60,11 @@ pub struct Opening {
     header: Option<Header>,
     disk_bytes: Option<u64>,
     layout: Layout,
-    packing: Option<Packing>,
     claim: Claim,
-    force: bool,
     scratch_directory: Option<PathBuf>,
-    warnings: Vec<String>,
+    doubts: Doubts,
+    /// Whether the input's length, a checksum or a packing shows where the input has to end.
+    is_delimited: bool,
 }
 
 impl Opening {
@@ -73,6 +74,7 @@ impl Opening {
     /// `Refused` if the image is empty, ambiguous or unsupported, or if its header is damaged or exceeds a limit.
     pub fn start(input: Input, options: Options) -> Result<Self> {
         let claim = Claim::new(&options);
+        let has_checksum = options.checksum.is_some();
         let mut source = Source::new(input, Hasher::new(options.checksum, options.no_checksum))?;
         let mut head = Vec::new();
         (&mut source)
@@ -86,13 +88,15 @@ impl Opening {
         let unpacker = Unpacker::new(head, source, packing)?;
         let signature = find_signature(unpacker.head(), file.as_ref())?;
         let layout = claim.layout(signature, packing)?;
-        let mut warnings = Vec::new();
+        let mut doubts = Doubts::new(Format::new(layout, packing), options.force);
         let header = if layout == Layout::Raw {
             let noun = signature.map(Signature::noun);
-            warnings.extend(noun.map(|noun| format!("looks like {noun}, but is taken as a raw disk")));
+            doubts
+                .warnings
+                .extend(noun.map(|noun| format!("looks like {noun}, but is taken as a raw disk")));
             None
         } else {
-            Some(Header::parse(layout, unpacker.head(), &mut warnings)?)
+            Some(Header::parse(layout, unpacker.head(), &mut doubts)?)
         };
         Ok(Self {
             unpacker,
@@ -100,11 +104,10 @@ impl Opening {
             disk_bytes: header.as_ref().map(Header::disk_bytes).or(unpacked_bytes),
             header,
             layout,
-            packing,
             claim,
-            force: options.force,
             scratch_directory: options.scratch_directory,
-            warnings,
+            doubts,
+            is_delimited: has_checksum || packing.is_some() || unpacked_bytes.is_some(),
         })
     }
 
@@ -126,10 +129,9 @@ impl Opening {
             disk,
             disk_bytes: self.disk_bytes,
             claim: self.claim,
-            format: Format::new(self.layout, self.packing),
-            force: self.force,
             has_failed: false,
-            warnings: self.warnings,
+            doubts: self.doubts,
+            is_delimited: self.is_delimited,
         };
         if let Some(bytes) = self.disk_bytes {
             reader.check_partitions(check_size(bytes)?)?;
@@ -160,10 +162,9 @@ pub struct Reader {
     disk_bytes: Option<u64>,
     partitions: Partitions,
     claim: Claim,
-    format: Format,
-    force: bool,
     has_failed: bool,
-    warnings: Vec<String>,
+    doubts: Doubts,
+    is_delimited: bool,
 }
 
 impl Reader {
@@ -183,6 +184,11 @@ impl Reader {
     /// The logical block size, 512 or 4096, if the partition table shows it.
     pub fn block_bytes(&self) -> Option<u32> {
         self.partitions.block_bytes()
+    }
+
+    /// Whether [`Reader::finish`] notices an input that ends too early. A raw disk from a pipe may not show that.
+    pub fn notices_truncation(&self) -> bool {
+        self.is_delimited || self.disk_bytes.is_some() || self.partitions.states_length()
     }
 
     /// Returns up to `count` aligned full chunks that are not all zeroes, with ascending offsets, or `None` at the end.
@@ -211,7 +217,7 @@ impl Reader {
     /// Verifies the image after [`Reader::next_chunks`] has returned `None`.
     ///
     /// # Errors
-    /// `Refused` if the checksum differs, the disk is truncated, or a stream ends with the footer of another format.
+    /// `Refused` if the checksum differs, the disk is truncated or was modified, or a stream ends with the footer of another format.
     pub fn finish(mut self) -> Result<Summary> {
         if !self.disk.is_exhausted() {
             return Err(Error::Io(io::Error::other("the image was not read to its end")));
@@ -219,27 +225,30 @@ impl Reader {
         let source = self.disk.source();
         let sha256 = source.verify()?;
         let image_bytes = source.position();
-        let is_stream = source.window().is_none() || self.format.packing.is_some();
+        let format = self.doubts.format;
+        let is_stream = source.window().is_none() || format.packing.is_some();
         if source.window().map_or(Ok(false), Window::was_modified)? {
-            self.warnings
-                .push("was modified while it was read, so the copy may be inconsistent".to_owned());
+            return Err(refused(
+                "was modified while it was read; stop the program that writes it",
+            ));
         }
-        if is_stream && self.format.layout == Some(Layout::Raw) {
+        if is_stream && format.layout == Some(Layout::Raw) {
             self.check_stream_end()?;
-        } else if self.position() < SECTOR_BYTES {
-            self.warnings
-                .push("is smaller than a sector; it may be the error page of a download".to_owned());
+        }
+        if self.position() < SECTOR_BYTES {
+            self.doubts
+                .raise("is smaller than a sector, and may be the error page of a download")?;
         }
         let disk_bytes = self.position();
         if self.disk_bytes.is_none() {
             self.check_partitions(disk_bytes)?;
         }
         Ok(Summary {
-            format: self.format,
+            format,
             disk_bytes,
             image_bytes,
             sha256,
-            warnings: self.warnings,
+            warnings: self.doubts.warnings,
         })
     }
 
@@ -247,32 +256,19 @@ impl Reader {
         if let Some(footer) = Signature::from_tail(self.disk.tail())
             && !self.claim.is_declared_raw()
         {
-            return Err(self.claim.unexpected(footer, self.format.packing));
+            return Err(self.claim.unexpected(footer, self.doubts.format.packing));
         }
         let bytes = self.position();
-        if !bytes.is_multiple_of(SECTOR_BYTES) {
-            self.warnings.push(format!(
-                "may be truncated: it ends inside a sector, after {bytes} bytes"
-            ));
+        if !self.is_delimited && !bytes.is_multiple_of(SECTOR_BYTES) {
+            self.doubts
+                .raise(truncated(format!("it ends inside a sector, after {bytes} bytes")))?;
         }
         Ok(())
     }
 
     fn check_partitions(&mut self, disk_bytes: u64) -> Result<()> {
-        match self.partitions.shortfall(disk_bytes) {
-            None => {}
-            Some(Shortfall::Warning(text)) => self.warnings.push(text),
-            Some(Shortfall::Truncated(detail)) if self.force => {
-                self.warnings.push(truncated(detail).to_string())
-            }
-            Some(Shortfall::Truncated(detail)) => {
-                let format = self.format;
-                return Err(truncated(format!(
-                    "{detail}; use `--force --format {format}` to import it anyway"
-                )));
-            }
-        }
-        Ok(())
+        let shortfall = self.partitions.shortfall(disk_bytes);
+        shortfall.map_or(Ok(()), |detail| self.doubts.raise(truncated(detail)))
     }
 }
 

@@ -7,6 +7,7 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
 use crate::checksum::Hasher;
+use crate::detect::Claim;
 use crate::pending_file::{PendingFile, exists_error};
 use crate::sparse::write_sparse;
 
@@ -20,6 +21,16 @@ enum Sink {
 }
 
 impl Sink {
+    fn create_file(path: &Path, bytes: u64) -> io::Result<Self> {
+        if let Some(noun) = Claim::other_than_raw(&path.file_name().unwrap_or_default().to_string_lossy()) {
+            return Err(io::Error::other(format!(
+                "it is named like {noun}, and an export is raw; choose a name that ends in .raw, and convert that file \
+                 with `qemu-img convert`, or export to - and pipe it into a compressor"
+            )));
+        }
+        PendingFile::create(path, bytes).map(Self::Sparse)
+    }
+
     fn open(path: &Path, bytes: u64, overwrite: bool) -> io::Result<Self> {
         if path == Path::new("-") {
             return Ok(Self::Stream(io::stdout().as_fd().try_clone_to_owned()?.into()));
@@ -28,7 +39,7 @@ impl Sink {
         let kind = match path.metadata().or_else(|_| path.symlink_metadata()) {
             Ok(metadata) => metadata.file_type(),
             Err(error) if error.kind() == io::ErrorKind::NotFound && !names_directory => {
-                return PendingFile::create(path, bytes).map(Self::Sparse);
+                return Self::create_file(path, bytes);
             }
             Err(error) => return Err(error),
         };
@@ -38,7 +49,7 @@ impl Sink {
         }
         if is_replaced {
             let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-            return PendingFile::create(&path, bytes).map(Self::Sparse);
+            return Self::create_file(&path, bytes);
         }
         let mut file = File::options().write(true).open(path)?;
         if kind.is_block_device() {
@@ -64,7 +75,8 @@ impl Writer {
     /// Opens the destination for an image of `bytes`. The path `-` is standard output.
     ///
     /// # Errors
-    /// If a file or block device exists and `overwrite` is not set, or the device is too small.
+    /// If a file or block device exists and `overwrite` is not set, the device is too small, or the file is named like
+    /// another format.
     pub fn create(path: &Path, bytes: u64, overwrite: bool, no_checksum: bool) -> io::Result<Self> {
         Ok(Self {
             sink: Sink::open(path, bytes, overwrite)?,

@@ -80,6 +80,7 @@ pub async fn import(
 ) -> Result<Imported> {
     let label = &source.label;
     import::check_name(client, name).await?;
+    let is_forced = source.options.force;
     let start = move || Opening::start(source.input, source.options);
     let opening = unless_interrupted(observer, read(label, start)).await?;
     let mut image = Image {
@@ -92,6 +93,12 @@ pub async fn import(
     let spec = import::volume_spec(name, &image, options)?;
     client.check_volume_spec(&spec).await?;
     let reader = unless_interrupted(observer, read(label, move || opening.finish())).await?;
+    if !reader.notices_truncation() && !is_forced {
+        return Err(Error::refused(format!(
+            "{label} does not say how long it is, so it would look complete if its sender failed"
+        ))
+        .with_hint("give --length or --checksum, or use --force to take whatever arrives"));
+    }
     let block_bytes = source
         .block_bytes
         .or(reader.block_bytes())

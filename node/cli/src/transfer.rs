@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::json;
+use weft_block::drive::image::{Hold, HoldError, Use};
 use weft_client::{Error, ErrorKind, Reference, format_bytes, validate};
 use weft_image::{Checksum, Format, Input, Options};
 use weft_transfer::image::{self, ImageSource};
@@ -43,7 +44,8 @@ pub(crate) struct ImportArgs {
     /// Print no SHA-256, so that holes take no time.
     #[arg(long, conflicts_with = "checksum")]
     pub(crate) no_checksum: bool,
-    /// Import the bytes unchanged, even if the file looks like another format or an incomplete disk.
+    /// Import an image that looks incomplete or was not closed. Without --format, also import the bytes unchanged,
+    /// whatever format they look like.
     #[arg(long)]
     pub(crate) force: bool,
 }
@@ -59,7 +61,7 @@ pub(crate) struct ExportArgs {
     /// Print no SHA-256, so that holes take no time.
     #[arg(long)]
     pub(crate) no_checksum: bool,
-    /// Overwrite a file or block device that exists.
+    /// Overwrite a file or block device that exists, unless it is in use.
     #[arg(long)]
     pub(crate) force: bool,
 }
@@ -90,6 +92,27 @@ fn open(path: &Path) -> weft_client::Result<File> {
     })
 }
 
+/// Keeps other users away from the image at `path`, and refuses an image that has one.
+fn hold(path: &Path, purpose: Use) -> weft_client::Result<Hold> {
+    let (verb, hint) = match purpose {
+        Use::Read => (
+            "import",
+            "stop or unmount that user, or import a snapshot of the disk",
+        ),
+        Use::Overwrite => (
+            "overwrite",
+            "stop or unmount that user, or choose another destination",
+        ),
+    };
+    weft_block::drive::image::hold(path, purpose).map_err(|error| {
+        let message = format!("cannot {verb} {}: {error}", path.display());
+        match error {
+            HoldError::InUse(_) => Error::refused(message).with_hint(hint),
+            HoldError::Io(_) => Error::new(ErrorKind::Other, message),
+        }
+    })
+}
+
 fn checksum_line(sha256: Option<&String>) -> String {
     sha256
         .map(|sum| format!("SHA-256 of the image: {sum}\n"))
@@ -116,8 +139,21 @@ impl Session {
                 .map_or("/var/tmp".into(), PathBuf::from),
         );
         let file = open(&args.file)?;
+        let is_input = is_standard_stream(&args.file);
+        let _hold = match hold(
+            if is_input {
+                Path::new("/dev/stdin")
+            } else {
+                &args.file
+            },
+            Use::Read,
+        ) {
+            // The caller may have opened the input with more rights than this process has.
+            Err(error) if is_input && error.kind() == ErrorKind::Other => None,
+            held => Some(held?),
+        };
         let source = ImageSource {
-            label: if is_standard_stream(&args.file) {
+            label: if is_input {
                 "the input".to_owned()
             } else {
                 args.file.display().to_string()
@@ -160,12 +196,7 @@ impl Session {
                 "standard output is a terminal; name a file, or use a pipe".to_owned(),
             ));
         }
-        let named = file
-            .extension()
-            .and_then(|extension| extension.to_str()?.parse::<Format>().ok());
-        if let Some(format) = named.filter(|format| format.to_string() != "raw") {
-            eprintln!("weft: warning: an export is always raw, although the file's name says {format}");
-        }
+        let _hold = (!is_piped).then(|| hold(&file, Use::Overwrite)).transpose()?;
         let Reference { volume, snapshot } = Reference::parse(&source)?;
         let exported =
             watch(async |meter| image::export(&self.client, &source, &file, force, no_checksum, meter).await)

@@ -31,6 +31,13 @@ fn an_image_comes_back_as_it_went_in_through_files_and_pipes() {
         file.write_all_at(&pattern(chunk, 1), offset).unwrap();
     }
     let mut image = fs::read(&source).unwrap();
+    expect_refusal(
+        &agents,
+        &format!("volume import {source} a"),
+        4,
+        "open for writing",
+    );
+    drop(file);
     let imported = run(&agents, &format!("volume import {source} a"));
     assert_eq!(
         (&imported["sha256"], &imported["bytes"]),
@@ -39,6 +46,15 @@ fn an_image_comes_back_as_it_went_in_through_files_and_pipes() {
 
     // From a pipe the volume grows as the data arrives.
     let mut command = agents.command(&["volume", "import", "-", "b"]);
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    child.stdin.take().unwrap().write_all(&image[..1 << 20]).unwrap();
+    let refusal = String::from_utf8(child.wait_with_output().unwrap().stderr).unwrap();
+    assert!(refusal.contains("--length or --checksum"), "{refusal}");
+    let mut command = agents.command(&["volume", "import", "-", "b", "--force"]);
     let mut child = command
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
@@ -80,6 +96,19 @@ fn an_image_comes_back_as_it_went_in_through_files_and_pipes() {
     fs::write(&huge, packed).unwrap();
     for (line, code, text) in [
         (format!("volume export a {copy}"), 1, "--force"),
+        (
+            format!("volume export a {}", path("x.qcow2")),
+            1,
+            "an export is raw",
+        ),
+        (
+            format!(
+                "volume export a {} --force",
+                agents.list[0].config.drives[0].path.display()
+            ),
+            4,
+            "in use",
+        ),
         (format!("volume export a@t {copy}"), 3, "a@t"),
         (format!("volume export a {}", path("none/x")), 1, "none/x"),
         (format!("volume import {source} a"), 4, "exists"),
@@ -104,7 +133,7 @@ fn an_image_comes_back_as_it_went_in_through_files_and_pipes() {
     assert_eq!(run(&agents, "volume list").as_array().unwrap().len(), 3);
 
     // A killed import leaves nothing under the name that was asked for, and does not block the next one.
-    let mut command = agents.command(&["volume", "import", "-", "d"]);
+    let mut command = agents.command(&["volume", "import", "-", "d", "--force"]);
     let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
     child.stdin.as_mut().unwrap().write_all(&image).unwrap();
     expect_refusal(

@@ -20,6 +20,7 @@
 //! `Drive` of their own through [`Drive::share`].
 
 mod error;
+pub mod image;
 mod lock;
 mod loops;
 mod lun;

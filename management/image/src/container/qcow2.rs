@@ -4,9 +4,10 @@
 //! reads neither zstd clusters nor subclusters.
 
 use super::tables::Tables;
-use super::{Contents, Extent, Mapping, UNCLEAN_WARNING, inflate, invalid};
+use super::{Contents, Extent, Mapping, UNCLEAN, inflate, invalid};
 use crate::SECTOR_BYTES;
 use crate::disk::check_size;
+use crate::doubts::Doubts;
 use crate::error::{CONVERT, Result, damaged, refused, unsupported};
 use crate::fields::{be32, be64};
 use crate::window::Window;
@@ -37,7 +38,7 @@ pub(super) struct Header {
 
 impl Header {
     /// Parses the first sector of the file.
-    pub(super) fn parse(head: &[u8], warnings: &mut Vec<String>) -> Result<Self> {
+    pub(super) fn parse(head: &[u8], doubts: &mut Doubts) -> Result<Self> {
         let version = be32(head, 4);
         let features = match version {
             2 => 0,
@@ -67,11 +68,13 @@ impl Header {
             return Err(damaged("its cluster size is invalid"));
         }
         if features & DIRTY != 0 {
-            warnings.push(UNCLEAN_WARNING.to_owned());
+            doubts.raise(UNCLEAN)?;
         }
         let snapshots = be32(head, 60);
         if snapshots != 0 {
-            warnings.push("has internal snapshots; only its current contents are imported".to_owned());
+            doubts
+                .warnings
+                .push("has internal snapshots; only its current contents are imported".to_owned());
         }
         let header = Self {
             version,

@@ -4,9 +4,10 @@
 //! disk, and does not check that a compressed grain belongs at the offset that is read.
 
 use super::tables::Tables;
-use super::{Contents, Extent, Mapping, UNCLEAN_WARNING, inflate, invalid};
+use super::{Contents, Extent, Mapping, UNCLEAN, inflate, invalid};
 use crate::SECTOR_BYTES;
 use crate::disk::check_size;
+use crate::doubts::Doubts;
 use crate::error::{CONVERT, Result, damaged, refused, truncated, unsupported};
 use crate::fields::{has_magic, le32, le64};
 use crate::signature::CONVERT_DESCRIPTOR;
@@ -47,7 +48,7 @@ pub(super) struct Header {
 
 impl Header {
     /// Parses the first sector of the file, or its copy in the footer.
-    pub(super) fn parse(head: &[u8], warnings: &mut Vec<String>) -> Result<Self> {
+    pub(super) fn parse(head: &[u8], doubts: &mut Doubts) -> Result<Self> {
         let version = le32(head, 4);
         if !(1..=3).contains(&version) {
             return Err(unsupported(format!("VMDK version {version}")));
@@ -70,7 +71,7 @@ impl Header {
         }
         let is_unclean = head[72] != 0;
         if is_unclean {
-            warnings.push(UNCLEAN_WARNING.to_owned());
+            doubts.raise(UNCLEAN)?;
         }
         let header = Self {
             flags,
@@ -104,7 +105,8 @@ impl Header {
         if le32(marker, 12) != FOOTER_MARKER || !footer.starts_with(b"KDMV") || !is_zero(&end[..16]) {
             return Err(truncated("its footer is missing"));
         }
-        let footer = Self::parse(footer, &mut Vec::new())?;
+        // The header has been judged already.
+        let footer = Self::parse(footer, &mut Doubts::new(crate::Format::RAW, true))?;
         if footer.disk_bytes != self.disk_bytes || footer.grain_bytes != self.grain_bytes {
             return Err(damaged("its footer contradicts its header"));
         }

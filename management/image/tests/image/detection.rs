@@ -97,7 +97,13 @@ fn foreign_formats_are_named() {
         put(&mut image, at, magic);
         for input in [file, stream] {
             assert_refused(import(input(&image), named("x.img")), expected);
-            import(input(&image), declared("x.img", "raw")).unwrap();
+        }
+        let announced = weft_image::Input::Stream(
+            Box::new(std::io::Cursor::new(image.clone())),
+            Some(MIB as u64 + 100),
+        );
+        for input in [file(&image), announced] {
+            import(input, declared("x.img", "raw")).unwrap();
         }
     }
 }

@@ -83,15 +83,46 @@ fn stream_must_have_its_announced_length() {
 
 #[test]
 fn odd_length_is_suspect_only_in_a_stream() {
-    let warnings = |input| import(input, named("x")).unwrap().summary.warnings;
-    assert!(warnings(file(&[1; 515])).is_empty());
-    assert!(warnings(stream(&[1; 515]))[0].contains("inside a sector"));
+    assert!(
+        import(file(&[1; 515]), named("x"))
+            .unwrap()
+            .summary
+            .warnings
+            .is_empty()
+    );
+    assert_refused(import(stream(&[1; 515]), named("x")), "inside a sector");
 }
 
 #[test]
-fn a_file_below_one_sector_is_suspect() {
-    let imported = import(file(b"404: Not Found"), named("x")).unwrap();
-    assert!(imported.summary.warnings[0].contains("error page"));
+fn a_file_below_one_sector_is_refused() {
+    assert_refused(import(file(b"404: Not Found"), named("x")), "error page");
+}
+
+#[test]
+fn a_file_that_is_modified_is_refused_even_with_force() {
+    let file = tempfile::tempfile().unwrap();
+    file.set_len(1 << 20).unwrap();
+    let mut options = named("x");
+    options.force = true;
+    let mut reader = Reader::open(Input::File(file.try_clone().unwrap()), options).unwrap();
+    file.set_modified(std::time::UNIX_EPOCH).unwrap();
+    while reader.next_chunks(8).unwrap().is_some() {}
+    assert_refused(reader.finish(), "was modified");
+}
+
+#[test]
+fn a_container_that_was_not_closed_needs_force() {
+    for (name, format, dirty_at) in [("small.qcow2", "qcow2", 79), ("sparse.vmdk", "vmdk", 72)] {
+        let mut image = fixture(name);
+        image[dirty_at] |= 1;
+        assert_refused(
+            import(file(&image), named(name)),
+            &format!("--force --format {format}"),
+        );
+        let mut options = declared(name, format);
+        options.force = true;
+        assert!(import(file(&image), options).unwrap().summary.warnings[0].contains("not closed"));
+    }
 }
 
 #[test]

@@ -64,8 +64,39 @@ fn table_shows_the_block_size_and_truncation() {
             options.force = true;
             assert!(import(stream(&packed), options).unwrap().disk() == cut);
         }
-        assert!(warnings(&gpt_disk(block)[..3 * MIB]).contains("all partitions are whole"));
+        let without_backup = stream(&gpt_disk(block)[..3 * MIB]);
+        assert_refused(import(without_backup, named("x")), "all partitions are whole");
     }
+}
+
+#[test]
+fn a_file_system_without_a_table_shows_truncation() {
+    let ext4: [(usize, &[u8]); 3] = [(1080, b"\x53\xef"), (1028, &[0, 2]), (1048, &[2])];
+    let xfs: [(usize, &[u8]); 3] = [(0, b"XFSB"), (6, &[16]), (14, &[2])];
+    let ntfs: [(usize, &[u8]); 3] = [(3, b"NTFS    "), (12, &[2]), (41, &[16])];
+    let btrfs: [(usize, &[u8]); 2] = [(0x10040, b"_BHRfS_M"), (0x100d3, &[0x20])];
+    let iso: [(usize, &[u8]); 2] = [(32768, b"\x01CD001\x01"), (32849, &[4])];
+    for fields in [&ext4[..], &xfs, &ntfs, &btrfs, &iso] {
+        let mut disk = vec![0; 2 * MIB];
+        for (at, bytes) in fields {
+            put(&mut disk, *at, bytes);
+        }
+        assert_eq!(warnings(&disk), "");
+        assert!(
+            Reader::open(stream(&disk), named("x"))
+                .unwrap()
+                .notices_truncation()
+        );
+        assert_refused(
+            import(file(&disk[..MIB]), named("x")),
+            "file system needs 2097152",
+        );
+    }
+    assert!(
+        !Reader::open(stream(&[1; 512]), named("x"))
+            .unwrap()
+            .notices_truncation()
+    );
 }
 
 #[test]

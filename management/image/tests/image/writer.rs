@@ -78,3 +78,18 @@ fn only_leftovers_of_dead_writers_are_removed() {
     assert!(!dead.exists() && other.exists());
     live.publish(false).unwrap();
 }
+
+#[test]
+fn a_raw_file_never_gets_the_name_of_another_format() {
+    let directory = tempfile::tempdir().unwrap();
+    let create = |name: &str| Writer::create(&directory.path().join(name), 512, true, true);
+    for name in ["x.qcow2", "X.VMDK", "x.raw.zst", "x.gz", "x.vhd"] {
+        assert!(
+            create(name).is_err_and(|error| error.to_string().contains("an export is raw")),
+            "{name}"
+        );
+    }
+    for name in ["x", "x.img", "qcow2", "x.qcow2.raw"] {
+        create(name).unwrap();
+    }
+}

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Mode, OFlags, SeekFrom};
 use rustix::io::Errno;
 
+use super::image::Use;
 use super::loops::Loop;
 use super::names::{Identity, device_node};
 use super::probe::Access;
@@ -52,11 +53,37 @@ impl Layer {
     }
 }
 
-fn inode_of(descriptor: &Path) -> Option<u64> {
+/// Returns the value of the line `name` in what the kernel says about an entry of `/proc/PID/fd`.
+fn descriptor_field(descriptor: &Path, name: &str) -> Option<String> {
     let directory = descriptor.parent()?.with_file_name("fdinfo");
     let info = attribute(&directory, descriptor.file_name()?.to_str()?)?;
-    let number = info.lines().find_map(|line| line.strip_prefix("ino:"))?;
-    number.trim().parse().ok()
+    Some(
+        info.lines()
+            .find_map(|line| line.strip_prefix(name))?
+            .trim()
+            .to_owned(),
+    )
+}
+
+fn inode_of(descriptor: &Path) -> Option<u64> {
+    descriptor_field(descriptor, "ino:")?.parse().ok()
+}
+
+fn may_write(descriptor: &Path) -> bool {
+    let flags = descriptor_field(descriptor, "flags:").and_then(|flags| u32::from_str_radix(&flags, 8).ok());
+    flags.is_none_or(|flags| flags & OFlags::ACCMODE.bits() != OFlags::RDONLY.bits())
+}
+
+/// Returns who else uses the block device `identity` in a way that rules out `purpose`. The caller has opened the device
+/// exclusively.
+pub(super) fn image_user(identity: Identity, path: &Path, purpose: Use) -> std::io::Result<Option<String>> {
+    let path = Some(path.to_owned());
+    let mut layers = vec![Layer { identity, path }];
+    let mut own_loops = Vec::new();
+    add_overlapping(identity, &mut layers, &mut own_loops);
+    Ok(other_loop(&layers, &own_loops)?
+        .or_else(|| target_namespace(&layers))
+        .or_else(|| process_user(&layers, purpose)))
 }
 
 impl Drive {
@@ -91,7 +118,7 @@ impl Drive {
             if user.is_some() || !counts_readers {
                 return Ok(user);
             }
-            Ok(process_user(&layers)
+            Ok(process_user(&layers, Use::Overwrite)
                 .or_else(|| is_file_in_use(&file, identity).then(|| "by another process".to_owned())))
         };
         tokio::task::spawn_blocking(find).await?
@@ -173,7 +200,7 @@ fn target_namespace(layers: &[Layer]) -> Option<String> {
 }
 
 /// Finds a process that has a block device of the drive open, or what backs its loop device.
-fn process_user(layers: &[Layer]) -> Option<String> {
+fn process_user(layers: &[Layer], purpose: Use) -> Option<String> {
     // The lease finds the users of a file, also in other containers.
     if matches!(layers[0].identity, Identity::File { .. }) {
         return None;
@@ -186,7 +213,10 @@ fn process_user(layers: &[Layer]) -> Option<String> {
             .parse::<u32>()
             .ok()
             .filter(|id| *id != own)?;
-        let is_here = |descriptor: PathBuf| layers.iter().any(|layer| layer.is_open_as(&descriptor));
+        let is_here = |descriptor: PathBuf| {
+            layers.iter().any(|layer| layer.is_open_as(&descriptor))
+                && (purpose == Use::Overwrite || may_write(&descriptor))
+        };
         let name = attribute(&process, "comm")?;
         // udev reads a device for a moment after each writer has closed it.
         let is_user = !name.contains("udev") && entries(process.join("fd")).any(is_here);
