@@ -36,7 +36,7 @@
 //!
 //! # Clocks
 //!
-//! Every simulated process has its own monotonic clock, which drifts by up to half a percent and keeps running while the
+//! Every simulated process has its own monotonic clock, which drifts by up to a tenth, as under chrony, and keeps running while the
 //! process is stopped. It is the counterpart of `CLOCK_MONOTONIC`, which `std::time::Instant` and tokio's timers read on
 //! Linux. Leases, timeouts, keep-alives and the leader's detection of failures use no other clock. The kernel never sets
 //! that clock, even when an operator or an NTP daemon sets the time of day, or at a leap second.
@@ -49,10 +49,7 @@
 //! simulated:
 //!
 //! - a suspended machine or guest: the clock does not count the suspension, so a lease outlasts the successor's wait;
-//! - a guest that is restored or migrated: its hypervisor may set the clock forward, so a successor's wait is too short;
-//! - an NTP daemon that slews by more than the 1 % which leases allow. According to their manuals, ntpd and
-//!   systemd-timesyncd stay within half a part in a thousand, while chrony may reach one part in twelve unless `maxslewrate`
-//!   is lower.
+//! - a guest that is restored or migrated: its hypervisor may set the clock forward, so a successor's wait is too short.
 
 mod agent;
 mod association;

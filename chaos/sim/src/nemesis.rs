@@ -67,7 +67,7 @@ impl Nemesis {
         let world = self.cluster.world();
         let length = plan.length.as_millis() as u64;
         if plan.faults.contains(&Fault::Drift) {
-            self.cluster.drift_ppm.set(5_000);
+            self.cluster.drift_ppm.set(100_000);
         }
         let operator = Process::start(&world, NodeId(FIRST_HOST + 900));
         let client = Client::new(&self.cluster, &operator);

@@ -96,10 +96,12 @@ pub trait Drives {
 /// How long the drives' confirmation of a registration is valid, from when the check was sent. An owner without a newer
 /// confirmation completes no command of a host. Its successor waits as long after its fence. The successor adds
 /// [`LEASE_DRIFT`] to this time, and the owner subtracts it.
-pub const LEASE: Duration = Duration::from_secs(1);
+pub const LEASE: Duration = Duration::from_millis(917);
 
-/// How far the clocks of two servers may drift apart during a [`LEASE`].
-pub const LEASE_DRIFT: Duration = Duration::from_millis(10);
+/// How far a server's clock may be off after a [`LEASE`]. An NTP daemon slews the monotonic clock: chrony by 8.3 % by default,
+/// and Linux allows 10 % through the tick and 0.05 % through the frequency (adjtimex(2)).
+pub const LEASE_DRIFT: Duration = Duration::from_millis(93);
+const _: () = assert!(LEASE_DRIFT.as_micros() * 10_000 >= LEASE.as_micros() * 1005);
 
 /// The results of the lease checks on each drive (`docs/design/overview.md`, "The owner's lease").
 pub trait Lease {

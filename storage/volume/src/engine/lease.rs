@@ -1,6 +1,6 @@
 //! The owner's lease. Without it the engine completes no read and acknowledges no write.
 //!
-//! A lease lasts one second (less one percent for clock drift) from the **sending** of the check that completed m+1 of
+//! A lease lasts [`LEASE`] (less a tenth for clock drift) from the **sending** of the check that completed m+1 of
 //! the n drives of one of the volume's unsealed bands. A successor has fenced n−m of the same drives, so the two sets
 //! intersect (`docs/design/overview.md`, "The owner's lease"). The band must be unsealed because a sealed band may be
 //! rebuilt elsewhere or freed, and a successor would then fence other drives. So the last band is sealed only once
