@@ -20,7 +20,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use weft_block::batch::recent;
 use weft_block::gather::{Gaps, read_plainly};
-use weft_block::{BlockDevice, DeviceInfo, Durability, Extended, Io, Response};
+use weft_block::{BlockDevice, BlockError, DeviceInfo, Durability, Extended, Io, Response};
 use weft_buffer::{Bytes, BytesMut, List};
 use weft_proto::nvme::command::{DSM_RANGES_MAX, DsmRange, submit};
 use weft_proto::nvme::gather;
@@ -223,6 +223,82 @@ impl Namespace {
     fn fua(&self, durability: Durability) -> bool {
         durability == Durability::Durable && self.info.get().volatile_write_cache
     }
+
+    /// Makes `write` durable on a target that may ignore FUA. The Flush uses the same association, so it cannot succeed on
+    /// a target that has restarted and lost its cache.
+    fn flushed(&self, write: Io<()>, durability: Durability) -> Io<()> {
+        if !self.fua(durability) || !self.controller.options().distrusts_fua {
+            return write;
+        }
+        let namespace = self.clone();
+        namespace.begin_by.set(None);
+        Io::running(async move {
+            write.await?;
+            // The write has had an effect, which `NotReady` would deny.
+            namespace.flush().await.map_err(|error| match error {
+                BlockError::NotReady => BlockError::Unknown,
+                error => error,
+            })
+        })
+    }
+
+    fn start_write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
+        let range = match self.info.get().check_write(start, data) {
+            Ok(range) => range,
+            Err(error) => return Io::ready(Err(error)),
+        };
+        let fua = self.fua(durability);
+        let mut parts = self.parts(range).peekable();
+        let Some((at, count)) = parts.next() else {
+            return Io::ready(Ok(()));
+        };
+        if parts.peek().is_none() {
+            let sqe = submit::write(self.nsid, at, count, fua);
+            let whole = self.start(Op::Write, Effect::Writes, range, sqe, Payload::Out(data.into()));
+            return Io::running(whole.map(|outcome| Ok(outcome.map(drop)?)));
+        }
+        let started: Vec<_> = std::iter::once((at, count))
+            .chain(parts)
+            .map(|(at, count)| {
+                let payload = Payload::Out(self.piece(data, start, at, count));
+                let sqe = submit::write(self.nsid, at, count, fua);
+                self.start(Op::Write, Effect::Writes, range, sqe, payload)
+            })
+            .collect();
+        Io::running(async move {
+            let mut result = Outcomes::default();
+            for outcome in join_all(started).await {
+                result.add(outcome.map(drop));
+            }
+            result.finish()
+        })
+    }
+
+    fn start_write_zeroes(&self, range: LbaRange, deallocate: bool, durability: Durability) -> Io<()> {
+        if let Err(error) = self.info.get().check_range(range) {
+            return Io::ready(Err(error));
+        }
+        let fua = self.fua(durability);
+        if self.controller.info().write_zeroes {
+            return self.each_part(
+                range,
+                Op::WriteZeroes,
+                Effect::Writes,
+                move |namespace, at, count| {
+                    let sqe = submit::write_zeroes(namespace.nsid, at, count, deallocate, fua);
+                    (sqe, Payload::None)
+                },
+            );
+        }
+        // A controller without the command gets the zeroes.
+        static ZEROES: [u8; TRANSFER_BYTES_MAX as usize] = [0; TRANSFER_BYTES_MAX as usize];
+        let block_bytes = self.info.get().block_bytes;
+        self.each_part(range, Op::Write, Effect::Writes, move |namespace, at, count| {
+            let zeroes = Bytes::from_static(&ZEROES[..(count.get() * block_bytes) as usize]);
+            let sqe = submit::write(namespace.nsid, at, count, fua);
+            (sqe, Payload::Out([zeroes].into()))
+        })
+    }
 }
 
 impl BlockDevice for Namespace {
@@ -268,61 +344,11 @@ impl BlockDevice for Namespace {
     }
 
     fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
-        let range = match self.info.get().check_write(start, data) {
-            Ok(range) => range,
-            Err(error) => return Io::ready(Err(error)),
-        };
-        let fua = self.fua(durability);
-        let mut parts = self.parts(range).peekable();
-        let Some((at, count)) = parts.next() else {
-            return Io::ready(Ok(()));
-        };
-        if parts.peek().is_none() {
-            let sqe = submit::write(self.nsid, at, count, fua);
-            let whole = self.start(Op::Write, Effect::Writes, range, sqe, Payload::Out(data.into()));
-            return Io::running(whole.map(|outcome| Ok(outcome.map(drop)?)));
-        }
-        let started: Vec<_> = std::iter::once((at, count))
-            .chain(parts)
-            .map(|(at, count)| {
-                let payload = Payload::Out(self.piece(data, start, at, count));
-                let sqe = submit::write(self.nsid, at, count, fua);
-                self.start(Op::Write, Effect::Writes, range, sqe, payload)
-            })
-            .collect();
-        Io::running(async move {
-            let mut result = Outcomes::default();
-            for outcome in join_all(started).await {
-                result.add(outcome.map(drop));
-            }
-            result.finish()
-        })
+        self.flushed(self.start_write(start, data, durability), durability)
     }
 
     fn write_zeroes(&self, range: LbaRange, deallocate: bool, durability: Durability) -> Io<()> {
-        if let Err(error) = self.info.get().check_range(range) {
-            return Io::ready(Err(error));
-        }
-        let fua = self.fua(durability);
-        if self.controller.info().write_zeroes {
-            return self.each_part(
-                range,
-                Op::WriteZeroes,
-                Effect::Writes,
-                move |namespace, at, count| {
-                    let sqe = submit::write_zeroes(namespace.nsid, at, count, deallocate, fua);
-                    (sqe, Payload::None)
-                },
-            );
-        }
-        // A controller without the command gets the zeroes.
-        static ZEROES: [u8; TRANSFER_BYTES_MAX as usize] = [0; TRANSFER_BYTES_MAX as usize];
-        let block_bytes = self.info.get().block_bytes;
-        self.each_part(range, Op::Write, Effect::Writes, move |namespace, at, count| {
-            let zeroes = Bytes::from_static(&ZEROES[..(count.get() * block_bytes) as usize]);
-            let sqe = submit::write(namespace.nsid, at, count, fua);
-            (sqe, Payload::Out([zeroes].into()))
-        })
+        self.flushed(self.start_write_zeroes(range, deallocate, durability), durability)
     }
 
     fn deallocate(&self, ranges: Vec<LbaRange>) -> Io<()> {

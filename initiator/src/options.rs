@@ -52,6 +52,8 @@ pub struct ConnectOptions {
     pub header_digest: bool,
     /// Whether to ask for data digests; a controller that declines is refused.
     pub data_digest: bool,
+    /// Whether a Flush follows each durable write to a volatile cache. SPDK's target ignores FUA.
+    pub distrusts_fua: bool,
     /// Silence about a command after which the association is ended.
     pub command_timeout: Duration,
     /// How long the controller may take to accept the first Connect. Each accepted Connect, Diffie-Hellman exchange and
@@ -88,6 +90,7 @@ impl ConnectOptions {
             kato: Self::KATO,
             header_digest: false,
             data_digest: false,
+            distrusts_fua: false,
             command_timeout: Self::COMMAND_TIMEOUT,
             connect_timeout: Self::CONNECT_TIMEOUT,
         }

@@ -260,5 +260,27 @@ fn durable_reaches_a_drive_with_a_volatile_cache() {
         assert_eq!(*caching.durabilities.borrow(), [durable, durable, cached, cached]);
         namespace.flush().await.unwrap();
         assert_eq!(caching.flushes.get(), 1);
+
+        let distrusting = ConnectOptions {
+            distrusts_fua: true,
+            ..options(node.address)
+        };
+        let namespace = Controller::connect(distrusting)
+            .await
+            .unwrap()
+            .namespace(1)
+            .await
+            .unwrap();
+        for (durability, flushes) in [(cached, 1), (durable, 3)] {
+            namespace
+                .write(Lba(0), &[pattern(1, 4096)], durability)
+                .await
+                .unwrap();
+            namespace
+                .write_zeroes(range(0, 1), false, durability)
+                .await
+                .unwrap();
+            assert_eq!(caching.flushes.get(), flushes);
+        }
     });
 }

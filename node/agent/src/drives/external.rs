@@ -333,6 +333,7 @@ impl Target {
         options.kato = ConnectOptions::COMMAND_TIMEOUT;
         options.keyring.clone_from(&self.keyring);
         options.rdma.clone_from(&self.rdma);
+        options.distrusts_fua = true;
         let controller = Controller::connect(options)
             .await
             .map_err(|error| self.explain_connect(error))?;

@@ -174,6 +174,7 @@ impl RemoteDrives {
         options.dialer = external.is_none().then(|| self.options.network.dialer());
         options.rdma = weft_rdma::Verbs::for_transport(drive.home.transport());
         options.kato = self.options.keep_alive;
+        options.distrusts_fua = external.is_some();
         options.keyring = Holder::of_drive(&drive.home).map(|target| self.options.secrets.keyring(target));
         // The lease depends on Reservation Reports, which must not wait behind a rebuild's data.
         options.reservation_queue = true;
