@@ -91,8 +91,25 @@ pub(crate) fn addresses(controllers: &[Controller]) -> Vec<SocketAddr> {
     controllers.iter().filter_map(Controller::address).collect()
 }
 
-/// Returns those of `wanted` that none of `controllers` has.
+/// Whether a kernel of this `release` waits as long as it says before it repeats a write on another path
+/// (`docs/design/multipath.md`).
+fn has_safe_failover(release: &str) -> bool {
+    let mut numbers = release
+        .split(|c: char| !c.is_ascii_digit())
+        .map(str::parse::<u32>);
+    matches!((numbers.next(), numbers.next()), (Some(Ok(major)), Some(Ok(minor))) if (major, minor) >= (5, 13))
+}
+
+/// Whether a subsystem with `controllers` may get a further path.
+fn has_room(controllers: &[Controller]) -> bool {
+    controllers.is_empty() || has_safe_failover(&rustix::system::uname().release().to_string_lossy())
+}
+
+/// Returns those of `wanted` that none of `controllers` has, and that this kernel may open beside them.
 pub(crate) fn unopened(controllers: &[Controller], wanted: &[SocketAddr]) -> Vec<SocketAddr> {
+    if !has_room(controllers) {
+        return Vec::new();
+    }
     let open = addresses(controllers);
     wanted
         .iter()
@@ -283,10 +300,11 @@ impl Connector for Kernel {
         while let Some(attempt) = attempts.next().filter(|_| !missing.is_empty()) {
             std::thread::sleep(Duration::from_millis(250) * attempt);
             missing.retain(|address| {
-                access
-                    .open(*address, target.io_queues)
-                    .map_err(|error| failure = error)
-                    .is_err()
+                has_room(&access.controllers().0)
+                    && access
+                        .open(*address, target.io_queues)
+                        .map_err(|error| failure = error)
+                        .is_err()
             });
         }
         let (current, _) = access.controllers();
@@ -362,5 +380,15 @@ mod tests {
         );
         access.subnqn = "nqn.s,traddr=::2".parse().unwrap();
         assert!(access.options(address, None).is_err());
+    }
+
+    #[test]
+    fn kernels_before_5_13_get_one_path() {
+        for release in ["5.13.0", "5.14.0-427.el9.x86_64", "6.1.0-50-amd64", "7.3-rc1"] {
+            assert!(has_safe_failover(release), "{release}");
+        }
+        for release in ["5.12.19", "5.4.0-200-generic", "4.18.0-553.el8_10.x86_64", ""] {
+            assert!(!has_safe_failover(release), "{release}");
+        }
     }
 }

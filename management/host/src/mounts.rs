@@ -59,6 +59,25 @@ pub fn is_mount_point(path: &Path) -> anyhow::Result<bool> {
     }
 }
 
+/// Sets whether the directory below a mount is immutable, so that not even root writes into it while the volume is away. Does
+/// nothing while something is mounted there.
+///
+/// # Errors
+/// The directory is missing, or its file system has no such attribute.
+pub fn seal(directory: &Path, is_sealed: bool) -> anyhow::Result<()> {
+    if is_mount_point(directory)? {
+        return Ok(());
+    }
+    let change = || {
+        let opened = File::open(directory)?;
+        let mut flags = rustix::fs::ioctl_getflags(&opened)?;
+        flags.set(rustix::fs::IFlags::IMMUTABLE, is_sealed);
+        rustix::fs::ioctl_setflags(&opened, flags)?;
+        opened.sync_all()
+    };
+    change().with_context(|| format!("cannot change whether {} is immutable", directory.display()))
+}
+
 /// Returns the number of the block device that `path` is, or else of the one that holds it.
 ///
 /// # Errors

@@ -363,7 +363,15 @@ impl Session {
         let (target, tls_key) = target?;
         let device = connect(host, local, &target, tls_key.as_deref())?;
         let kind = self.find_or_create_filesystem(&device, args).await?;
-        mount_if_needed(host, local, &device, &kind, &args.directory, &args.options)?;
+        let directory = &args.directory;
+        if args.persistent && std::fs::create_dir_all(directory).is_ok() {
+            persistent::seal(directory);
+        }
+        let mounted = mount_if_needed(host, local, &device, &kind, directory, &args.options);
+        if mounted.is_err() && args.persistent && persistent::load(local)?.is_none() {
+            let _ = mounts::seal(directory, false);
+        }
+        mounted?;
         Ok(Mounted {
             device,
             kind,

@@ -125,6 +125,7 @@ fn retry_stop(stop: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
 
 fn start(name: &str) -> anyhow::Result<()> {
     let (saved, connection) = load(name)?;
+    persistent::seal(&saved.directory);
     let (host, device) = connect_at_boot(name, &connection, &saved.target, saved.tls_key.as_deref())?;
     let kind = filesystem::probe(&device)?;
     let kind = kind.with_context(|| format!("volume {name} has no known file system"))?;
@@ -135,7 +136,11 @@ fn start(name: &str) -> anyhow::Result<()> {
 fn stop(name: &str) -> anyhow::Result<()> {
     let (saved, connection) = load(name)?;
     let host = connection.host()?;
-    retry_stop(|| unmount_if_mounted(&host, name, &saved.directory).and_then(|()| host.disconnect(name)))
+    retry_stop(|| {
+        unmount_if_mounted(&host, name, &saved.directory)?;
+        persistent::seal(&saved.directory);
+        host.disconnect(name)
+    })
 }
 
 fn load_mapping(link: &Link) -> anyhow::Result<SavedMapping> {

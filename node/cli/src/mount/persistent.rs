@@ -35,6 +35,13 @@ pub(super) fn check(volume: &str, directory: &Path) -> anyhow::Result<()> {
     quoted(directory).map(drop)
 }
 
+/// Keeps services from writing into the empty directory of a persistent mount. The mount works without that.
+pub(super) fn seal(directory: &Path) {
+    if let Err(error) = weft_host::mounts::seal(directory, true) {
+        tracing::warn!("{error:#}; services can write there while the volume is not mounted");
+    }
+}
+
 /// `outer` are the volumes that are mounted above the directory.
 fn unit(volume: &str, saved: &Saved, program: &Path, outer: &[String]) -> anyhow::Result<String> {
     let parent = quoted(saved.directory.parent().unwrap_or(Path::new("/")))?;

@@ -54,7 +54,11 @@ impl Session {
             mounts::unmount(directory)?;
         }
         match &saved {
-            Some(saved) if saved.directory == resolved(directory)? => Unit::of_mount(local).remove()?,
+            Some(saved) if saved.directory == resolved(directory)? => {
+                Unit::of_mount(local).remove()?;
+                // The directory may be gone, or its file system may lack the attribute.
+                let _ = mounts::seal(directory, false);
+            }
             // Only a second mount has gone, and the persistent one keeps the volume.
             Some(_) if was_mounted => {
                 self.output.one(&json!({ "volume": name }), |_| {
