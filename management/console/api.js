@@ -107,7 +107,21 @@ export function path(parts, ...values) {
  * @param {string} method @param {string} target @param {object} [body] @param {string} [token]
  * @returns {Promise<T>}
  */
-export async function call(method, target, body, token = session()?.token) {
+export async function call(method, target, body, token) {
+  return (await send(method, target, body, token)).result;
+}
+
+/**
+ * Creates an object. The API also accepts one that exists, but a user would take an old snapshot or clone for a new one.
+ * @param {string} noun @param {string} target @param {{name: string} & Record<string, unknown>} body
+ */
+export async function createNew(noun, target, body) {
+  const { status } = await send("POST", target, body);
+  if (status !== 201) throw new ApiError(`A ${noun} called ${body.name} exists already, so nothing was created. Choose another name.`, 409);
+}
+
+/** @param {string} method @param {string} target @param {object} [body] @param {string} [token] */
+async function send(method, target, body, token = session()?.token) {
   const headers = new Headers(token ? { Authorization: `Bearer ${token}` } : {});
   if (body) headers.set("Content-Type", "application/json");
   const request = { method, headers, body: body && JSON.stringify(body), signal: AbortSignal.timeout(60_000) };
@@ -117,7 +131,7 @@ export async function call(method, target, body, token = session()?.token) {
   const result = await response.json().catch(() => null);
   const warnings = response.headers.get("Weft-Warning");
   if (warnings) window.dispatchEvent(new CustomEvent("weft-warned", { detail: parseWarnings(warnings) }));
-  if (response.ok) return result;
+  if (response.ok) return { status: response.status, result };
   throw new ApiError(result?.error ? explain(result) : `HTTP status ${response.status}`, response.status);
 }
 

@@ -1,7 +1,7 @@
 // The list of pools, and one pool with its settings.
 
 import { href } from "./address.js";
-import { call, list, path } from "./api.js";
+import { call, createNew, list, path } from "./api.js";
 import { backupSchedulesOf } from "./backup-schedules.js";
 import { ask, confirmLoss, edit, field, input, readSettings, settingField } from "./dialogs.js";
 import { bar, button, card, facts, h, heading, muted, paragraph, prose } from "./dom.js";
@@ -52,7 +52,7 @@ function placement(pool) {
 function create() {
   const settings = placement({ ec: "4+2", domain: "node", shards_per_domain: 1 });
   ask("Create a pool", [field("Name", input("name"), NAME_HELP), ...settings.map(settingField)], "Create", async (value) => {
-    await call("POST", "/pools", { name: value("name"), ...readSettings(settings, value) });
+    await createNew("pool", "/pools", { name: value("name"), ...readSettings(settings, value) });
     location.hash = href("pools", value("name"));
   });
 }

@@ -1,6 +1,6 @@
 // The snapshots of a volume.
 
-import { call, path } from "./api.js";
+import { call, createNew, path } from "./api.js";
 import { ask, confirmLoss, field, input, tell } from "./dialogs.js";
 import { button, joined, paragraph, section } from "./dom.js";
 import { NAME_HELP } from "./fields.js";
@@ -21,14 +21,14 @@ export async function readAgain({ name, uuid }) {
 /** @param {Volume} volume */
 function take({ name }) {
   ask(`Take a snapshot of ${name}`, [field("Name", input("name"), NAME_HELP)], "Take snapshot",
-    (value) => call("POST", path`/volumes/${name}/snapshots`, { name: value("name") }));
+    (value) => createNew("snapshot", path`/volumes/${name}/snapshots`, { name: value("name") }));
 }
 
 /** @param {Volume} volume @param {Snapshot} snapshot */
 function clone(volume, snapshot) {
   const reference = `${volume.name}@${snapshot.name}`;
   ask(`Clone ${reference}`, [field("Name of the new volume", input("name"), NAME_HELP)], "Clone",
-    (value) => call("POST", "/volumes", { name: value("name"), clone_of: reference }));
+    (value) => createNew("volume", "/volumes", { name: value("name"), clone_of: reference }));
 }
 
 /** @param {Volume} volume @param {Snapshot} snapshot */

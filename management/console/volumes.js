@@ -1,7 +1,7 @@
 // The list of volumes.
 
 import { href, hrefWith, parameter } from "./address.js";
-import { call, list } from "./api.js";
+import { call, createNew, list } from "./api.js";
 import { ask, field, input, select } from "./dialogs.js";
 import { badge, button, h, heading, muted } from "./dom.js";
 import { CODECS, NAME_HELP, poolField } from "./fields.js";
@@ -46,7 +46,7 @@ function create(status) {
     field("Encryption", select("encrypt", [["", "Off"], ["on", "On"]])),
     field("Labels", input("labels", {}), LABELS_HELP),
   ], "Create", async (value) => {
-    await call("POST", "/volumes", {
+    await createNew("volume", "/volumes", {
       name: value("name"),
       size_bytes: parseSize(value("size")),
       pool: value("pool"),

@@ -105,6 +105,11 @@ def test_an_operator_signs_in_and_manages_a_volume(cluster, page):
     expect(page.get_by_role("heading", level=1)).to_have_text("db healthy")
     submit(page, "Take snapshot", name="monday")
     submit(page, "Clone", name="copy")
+    for action, name in [("Take snapshot", "monday"), ("Clone", "copy")]:
+        closed(page)
+        submit(page, action, name=name)
+        expect(page.locator("dialog .problem")).to_contain_text(f"called {name} exists already")
+        page.get_by_role("button", name="Cancel").click()
     submit(page, "Grow", size="2GiB")
     submit(page, "Attach", host=f" {HOSTILE} ")
     expect(page.locator("dialog pre")).to_contain_text("transport=tcp,traddr=127.0.1.")
