@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use schemars::JsonSchema;
 use serde::Serialize;
 use weft_proto::grpc::admin::{ListKeysRequest, NewVolumeKeyRequest};
@@ -16,9 +16,6 @@ use crate::{Client, Error, ErrorKind, Result, agent, format_names, view};
 
 /// Longer than an agent waits for its key command.
 const LIST_TIMEOUT: Duration = Duration::from_secs(25);
-
-/// How long a new volume waits for an agent to look at the mode of its file of keys.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The cluster keys, by their IDs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
@@ -151,60 +148,49 @@ impl Client {
         })
     }
 
-    /// Fails if a node says that other users can read its cluster keys. Every node has the same keys.
-    async fn check_keys_are_private(&self, map: &ClusterMap) -> Result<()> {
-        let ask = async |node: &Node| {
-            let address = &node.control_address;
-            let request = NewVolumeKeyRequest {
-                check_only: true,
-                ..Default::default()
-            };
-            let reply =
-                async { agent::reply(address, self.data(address).await?.new_volume_key(request).await) };
-            match tokio::time::timeout(CHECK_TIMEOUT, reply).await {
-                Ok(Err(error)) if error.kind() == ErrorKind::Refused => Err(cannot_encrypt(node, &error)),
-                _ => Ok(()),
-            }
+    /// Has `node` draw and wrap a key. Returns `None` if its agent has just died.
+    async fn draw_key(&self, node: &Node, request: &NewVolumeKeyRequest) -> Result<Option<WrappedKey>> {
+        let address = &node.control_address;
+        let ask = async {
+            agent::reply(
+                address,
+                self.data(address).await?.new_volume_key(request.clone()).await,
+            )
         };
-        let nodes = map.nodes.values().filter(|node| view::node_is_up(node));
-        join_all(Vec::from_iter(nodes.map(&ask)))
-            .await
-            .into_iter()
-            .collect()
+        let reply = tokio::time::timeout(LIST_TIMEOUT, ask).await;
+        match reply.unwrap_or_else(|_| Err(Error::refused("its source of keys does not reply"))) {
+            Ok(reply) => Ok(Some(WrappedKey {
+                cluster_key: reply.cluster_key,
+                wrapped: reply.wrapped,
+            })),
+            Err(error) if error.kind() == ErrorKind::Unreachable => Ok(None),
+            Err(error) => Err(cannot_encrypt(node, &error)),
+        }
     }
 
-    /// Has an agent draw and wrap the key of a new volume.
+    /// Has an agent draw and wrap the key of a new volume. Every node that is up and could own the volume must have the
+    /// cluster key, and keep it from other users.
     pub(crate) async fn new_volume_key(&self, map: &ClusterMap, uuid: [u8; 16]) -> Result<WrappedKey> {
         map.require(Feature::Encryption)?;
-        if map.supports(Feature::ExposedSecrets) {
-            self.check_keys_are_private(map).await?;
-        }
-        let request = NewVolumeKeyRequest {
-            check_only: false,
+        let mut request = NewVolumeKeyRequest {
             uuid: uuid.into(),
             cluster_key: map.cluster_key.clone().unwrap_or_default(),
         };
-        let mut failure = Error::unreachable("no node is up");
-        for node in map.nodes.values().filter(|node| view::node_is_up(node)) {
-            let address = &node.control_address;
-            let ask = async {
-                agent::reply(
-                    address,
-                    self.data(address).await?.new_volume_key(request.clone()).await,
-                )
-            };
-            match ask.await {
-                Ok(reply) => {
-                    return Ok(WrappedKey {
-                        cluster_key: reply.cluster_key,
-                        wrapped: reply.wrapped,
-                    });
-                }
-                Err(error) if error.kind() == ErrorKind::Unreachable => failure = error,
-                Err(error) => return Err(cannot_encrypt(node, &error)),
+        let mut nodes = map
+            .nodes
+            .values()
+            .filter(|node| view::node_is_up(node) && !node.witness);
+        let key = loop {
+            let node = nodes
+                .next()
+                .ok_or_else(|| Error::unreachable("no node that owns volumes replies"))?;
+            if let Some(key) = self.draw_key(node, &request).await? {
+                break key;
             }
-        }
-        Err(failure)
+        };
+        request.cluster_key.clone_from(&key.cluster_key);
+        try_join_all(Vec::from_iter(nodes.map(|node| self.draw_key(node, &request)))).await?;
+        Ok(key)
     }
 }
 
@@ -213,6 +199,7 @@ fn cannot_encrypt(node: &Node, error: &Error) -> Error {
         error.kind(),
         format!("node {} cannot encrypt a volume: {}", node.name, error.message()),
     )
+    .with_hint("every node needs the cluster key, in a private file; `weft key status` says what each finds")
 }
 
 /// Refuses a rotation to the current key, since its success would be the cue to delete that key. Repeating the command is

@@ -556,9 +556,6 @@ impl Data for DataService {
         checked
             .map_err(|error| Status::internal(error.to_string()))?
             .map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
-        if request.check_only {
-            return Ok(Response::new(NewVolumeKeyReply::default()));
-        }
         let uuid = request
             .uuid
             .try_into()
