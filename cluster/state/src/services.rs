@@ -564,7 +564,7 @@ impl ClusterMap {
     }
 
     /// Whether a period that ends at the uptime `end` is over.
-    fn has_reached(&self, end: Option<u64>) -> bool {
+    pub(crate) fn has_reached(&self, end: Option<u64>) -> bool {
         !self.supports(Feature::Uptime) || end.is_some_and(|end| end <= self.uptime)
     }
 

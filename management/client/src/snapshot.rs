@@ -247,18 +247,21 @@ impl Client {
         let map = self.map().await?;
         let found = volume_named(&map, volume)?;
         let (id, snapshot) = snapshot_named(found, name)?;
-        if let Some(host) = snapshot.allowed_hosts.first().filter(|_| !force) {
-            return Err(
-                Error::refused(format!("snapshot {volume}@{name} is in use by {host}")).with_hint(format!(
-                    "run `weft volume detach {volume}@{name} --host {host}` first, or delete it with --force"
-                )),
-            );
+        let hosts = Vec::from_iter(snapshot.allowed_hosts.iter().map(ToString::to_string));
+        let mut obstacles = Vec::new();
+        let mut hint = "delete it with --force".to_owned();
+        if let Some(host) = hosts.first() {
+            obstacles.push(format!("is in use by {}", crate::format_names(&hosts)));
+            hint = format!("run `weft volume detach {volume}@{name} --host {host}` first, or {hint}");
         }
-        if snapshot.point.is_some() && found.services.replica().is_none() && !force {
-            return Err(Error::refused(format!(
-                "snapshot {volume}@{name} is a point of a replication, and without it the other site may have to copy everything"
-            ))
-            .with_hint("delete it with --force"));
+        if snapshot.point.is_some() && found.services.replica().is_none() {
+            let point =
+                "is a point of a replication, and without it the other site may have to copy everything";
+            obstacles.push(point.to_owned());
+        }
+        if !force && !obstacles.is_empty() {
+            let message = format!("snapshot {volume}@{name} {}", obstacles.join(", and "));
+            return Err(Error::refused(message).with_hint(hint));
         }
         let delete = ServiceCommand::DeleteSnapshot {
             volume: found.id,

@@ -28,7 +28,7 @@ use crate::pool::pool_named;
 use crate::text::as_display;
 use crate::{
     Client, Error, ExtraOptions, Result, TrashedVolume, VolumeChange, VolumeInfo, VolumeOptions,
-    connect_lines, guest, refusal, validate, view,
+    connect_lines, format_count, format_names, guest, refusal, validate, view,
 };
 
 /// A volume to create.
@@ -496,28 +496,13 @@ impl Client {
         if volume.allows(Operation::Maintain) {
             volume.check_allows(Operation::Write)?;
         }
-        if !force && !volume.allowed_hosts.is_empty() {
-            let users = users(self, &map, volume).await.join(", ");
-            return Err(Error::refused(format!("volume {name} is in use by {users}"))
-                .with_hint("run `weft volume detach` first, or delete it with --force"));
-        }
-        let (id, snapshots) = (volume.id, &volume.services.snapshots);
+        let id = volume.id;
         let is_recoverable = map
             .pools
             .get(&volume.pool)
             .is_some_and(|pool| pool.trash_seconds > 0);
-        let is_read = snapshots
-            .values()
-            .any(|snapshot| !snapshot.allowed_hosts.is_empty());
-        if !force
-            && (is_read || !is_recoverable && snapshots.values().any(|snapshot| !snapshot.is_internal()))
-        {
-            let count = crate::format_count(snapshots.len(), "snapshot");
-            return Err(
-                Error::refused(format!("volume {name} has {count}")).with_hint(format!(
-                    "see `weft snapshot list {name}`, or delete them too with --force"
-                )),
-            );
+        if !force {
+            self.check_deletion_is_plain(&map, volume, is_recoverable).await?;
         }
         let mut trash = None;
         let is_needed = volume.is_held() || map.clones_of(id, None).next().is_some();
@@ -539,6 +524,68 @@ impl Client {
             volume: name.to_owned(),
             trash,
         })
+    }
+
+    /// Refuses a deletion that takes more than the volume's contents, and names all that it would take.
+    async fn check_deletion_is_plain(
+        &self,
+        map: &ClusterMap,
+        volume: &Volume,
+        is_recoverable: bool,
+    ) -> Result<()> {
+        let name = &volume.name;
+        let snapshots = volume.services.snapshots.values();
+        let mut obstacles = Vec::new();
+        if !volume.allowed_hosts.is_empty() {
+            obstacles.push(format!(
+                "is in use by {}",
+                users(self, map, volume).await.join(", ")
+            ));
+        }
+        let readers = BTreeSet::from_iter(snapshots.clone().flat_map(|snapshot| &snapshot.allowed_hosts));
+        if !readers.is_empty() {
+            let readers = Vec::from_iter(readers.into_iter().map(Nqn::to_string));
+            obstacles.push(format!(
+                "has a snapshot that is in use by {}",
+                format_names(&readers)
+            ));
+        }
+        let mut effects = Vec::from_iter((!obstacles.is_empty()).then_some("cut those hosts off"));
+        let lost = snapshots.filter(|snapshot| !is_recoverable && !snapshot.is_internal());
+        let lost = Vec::from_iter(lost.map(|snapshot| &snapshot.name));
+        if !lost.is_empty() {
+            obstacles.push(format!(
+                "has {} ({})",
+                format_count(lost.len(), "snapshot"),
+                format_names(&lost)
+            ));
+        }
+        if obstacles.is_empty() {
+            return Ok(());
+        }
+        effects.extend(
+            volume
+                .services
+                .replication
+                .as_ref()
+                .map(|_| "stop its replication"),
+        );
+        effects.push(match (is_recoverable, lost.is_empty()) {
+            (true, _) => "move the volume to the trash",
+            (false, true) => "destroy the volume for good",
+            (false, false) => "destroy the volume and those snapshots for good",
+        });
+        let first_step = if volume.all_hosts().next().is_some() {
+            "run `weft volume detach` first".to_owned()
+        } else {
+            format!("see `weft snapshot list {name}`")
+        };
+        Err(
+            Error::refused(format!("volume {name} {}", obstacles.join(", and "))).with_hint(format!(
+                "{first_step}, or delete it with --force to {}",
+                effects.join(" and ")
+            )),
+        )
     }
 
     /// Deletes a volume that holds nothing of value, for example after a failed import. Bypasses the trash.

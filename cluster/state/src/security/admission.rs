@@ -11,6 +11,7 @@ use super::Role;
 use crate::command::NewVolume;
 use crate::hosts::{HostCommand, ProofCommand};
 use crate::map::Volume;
+use crate::model::Operation;
 use crate::services::{FillCommand, HoldCommand, PartialQos, ServiceCommand};
 use crate::{ClusterMap, Command, Feature, Refusal};
 
@@ -35,16 +36,43 @@ impl ClusterMap {
     /// Returns the command that is committed when `role` proposes `command`.
     ///
     /// # Errors
-    /// A volume operator has reached a limit. Commands in flight are not counted, so it can exceed one by those.
+    /// A volume operator has reached a limit. Commands in flight are not counted, so it can exceed one by those. Or a
+    /// volume operator would cut a pool's trash period short.
     pub fn admit(&self, role: &Role, command: Command) -> Result<Command, Refusal> {
         if matches!(role, Role::VolumeOperator(_)) {
             self.check_growth(&command)?;
+            self.check_trash_is_kept(&command)?;
         }
         let admitted = |command| self.as_from(role, command).authored(role, self);
         Ok(match command {
             Command::Batch(commands) => Command::Batch(commands.into_iter().map(admitted).collect()),
             command => admitted(command),
         })
+    }
+
+    /// Checks that `command` deletes no volume for good that its pool's trash should keep.
+    fn check_trash_is_kept(&self, command: &Command) -> Result<(), Refusal> {
+        let id = match command {
+            Command::Batch(commands) => {
+                return commands.iter().try_for_each(|own| self.check_trash_is_kept(own));
+            }
+            Command::DeleteVolume { volume } | Command::Service(ServiceCommand::Purge { volume }) => volume,
+            _ => return Ok(()),
+        };
+        let is_kept = |volume: &&Volume| match &volume.services.trashed {
+            Some(trashed) => volume.allows(Operation::Untrash) && !self.has_reached(trashed.retained_until()),
+            None => {
+                let pool = self.pools.get(&volume.pool);
+                volume.allows(Operation::Trash) && pool.is_some_and(|pool| pool.trash_seconds > 0)
+            }
+        };
+        match self.volumes.get(id).filter(is_kept) {
+            Some(volume) => Err(Refusal::Conflict(format!(
+                "the pool's trash keeps volume {} for its period, and only an administrator can purge it earlier",
+                volume.name
+            ))),
+            None => Ok(()),
+        }
     }
 
     fn as_from(&self, role: &Role, mut command: Command) -> Command {
@@ -170,7 +198,7 @@ impl ClusterMap {
                     volumes.count(),
                     new_volumes,
                     VOLUMES_PER_NODE_MAX,
-                    "delete some, and purge the trash",
+                    "delete some, and have an administrator purge the trash",
                 ),
                 (
                     "attachments",

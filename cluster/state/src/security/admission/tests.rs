@@ -233,3 +233,30 @@ fn only_an_administrator_releases_an_administrators_hold() {
     cluster.propose_as(&Role::Administrator, remove("audit")).unwrap();
     assert!(!cluster.state.map.volumes[&volume].is_held());
 }
+
+#[test]
+fn only_an_administrator_cuts_the_trash_period_short() {
+    let (mut cluster, volume) = cluster();
+    let refusal = |cluster: &mut Checked, command: Command| {
+        let refused = cluster.propose_as(&operator(1), command).unwrap_err();
+        assert!(refused.to_string().contains("only an administrator"), "{refused}");
+    };
+    let period = ServiceCommand::SetTrashPeriod {
+        pool: PoolId(1),
+        seconds: 3600,
+    };
+    cluster.accept(period.into());
+    refusal(&mut cluster, Command::DeleteVolume { volume });
+    cluster
+        .propose_as(&operator(1), ServiceCommand::Trash { volume, at: 1 })
+        .unwrap();
+    refusal(&mut cluster, ServiceCommand::Purge { volume }.into());
+    refusal(
+        &mut cluster,
+        Command::Batch(vec![Command::DeleteVolume { volume }]),
+    );
+    cluster
+        .propose_as(&Role::Administrator, ServiceCommand::Purge { volume })
+        .unwrap();
+    assert!(!cluster.state.map.volumes[&volume].allows(Operation::Untrash));
+}
