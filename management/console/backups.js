@@ -2,7 +2,7 @@
 
 import { href, hrefWith, parameter } from "./address.js";
 import { ApiError, list, path } from "./api.js";
-import { ask, confirmLoss, field, input, select } from "./dialogs.js";
+import { ask, checkbox, confirmLoss, field, input, select } from "./dialogs.js";
 import { badge, button, card, h, heading, joined, paragraph, prose } from "./dom.js";
 import { NAME_HELP, poolField } from "./fields.js";
 import { bytes, time } from "./format.js";
@@ -42,7 +42,10 @@ export function backUp(known, volume) {
   ask(`Back ${volume} up`, [
     field("Repository", select("repository", known.map((name) => [name, name]))),
     field("Name", input("name", { placeholder: "The time" }), NAME_HELP),
-  ], "Back up", (value) => start(`Backup of ${volume}`, path`/repositories/${value("repository")}/backups`, { source: volume, name: value("name") || null }));
+    checkbox("new_repository", "Create the repository if it does not exist"),
+  ], "Back up", (value) => start(`Backup of ${volume}`, path`/repositories/${value("repository")}/backups`, {
+    source: volume, name: value("name") || null, new_repository: Boolean(value("new_repository")),
+  }));
 }
 
 /** @param {Backup} backup */

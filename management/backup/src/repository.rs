@@ -61,10 +61,10 @@ impl Repository {
     /// Does [`Self::open`], and first makes the repository if `location` is empty. The first of `keys` then encrypts it.
     ///
     /// # Errors
-    /// `Refused` if `location` holds anything else.
+    /// `Refused` if `location` holds anything else, or its server has no conditional writes.
     pub async fn open_or_create(location: &Location, keys: &[ClusterKey]) -> Result<Self> {
         let store = Store::open(location, true).await?;
-        let id = rand::random();
+        let id: [u8; 16] = rand::random();
         if store.length(&HEAD.into()).await?.is_none() {
             store.check_mounted()?;
             let names = store.names(&Path::default()).await?;
@@ -79,6 +79,9 @@ impl Repository {
                     name.escape_debug()
                 )));
             }
+            // With this name, the probe of another command does not count as a foreign file.
+            let probe = format!("{HEAD}.probe-{}", hex::encode(id));
+            store.check_conditional_writes(location, probe.into()).await?;
             let key = keys.first().map(|key| key.wrap(&VolumeKey::generate(), id));
             let head = serde_json::to_vec(&Head {
                 format: FORMAT,

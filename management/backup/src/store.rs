@@ -174,6 +174,24 @@ impl Store {
         }
     }
 
+    /// Checks that [`Self::write_new`] leaves an existing file as it is. Some S3 servers ignore the condition.
+    pub(crate) async fn check_conditional_writes(&self, location: &Location, probe: Path) -> Result<()> {
+        if matches!(self, Self::Directory(_)) {
+            return Ok(());
+        }
+        self.write_new(&probe, vec![1]).await?;
+        self.write_new(&probe, vec![2]).await?;
+        let kept = self.read(&probe, 1).await?;
+        self.delete(vec![probe]).await?;
+        if kept != Some(vec![1]) {
+            return Err(Error::Refused(format!(
+                "the server of {location} ignores conditional writes (If-None-Match), so two commands could overwrite each \
+                 other's backups; update that server, or use a directory"
+            )));
+        }
+        Ok(())
+    }
+
     /// Checks that a new repository would not end up below a mount point that is not mounted.
     pub(crate) fn check_mounted(&self) -> Result<()> {
         match self {

@@ -11,6 +11,8 @@ use serde::Serialize;
 use weft_backup::{Entry, Location, Pruned, Repository, Verified};
 use weft_client::{Error, ErrorKind, Reference, Result};
 use weft_encryption::ClusterKey;
+use weft_state::ClusterMap;
+use weft_state::services::Snapshot;
 
 use crate::{Observer, unless_interrupted};
 
@@ -26,6 +28,44 @@ pub struct Backups {
     pub keys: Vec<ClusterKey>,
     /// Whether a new repository in S3 may have no key.
     pub no_encrypt: bool,
+    /// What the location has to hold.
+    pub expected: Expected,
+}
+
+/// What the cluster knows of a repository, which tells the repository from an empty mount point.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Expected {
+    /// The first backup creates the repository.
+    #[default]
+    Nothing,
+    /// The repository exists.
+    Existing,
+    /// The repository exists, and has this [short ID](Repository::short_id).
+    Id(String),
+}
+
+impl Expected {
+    /// Returns what a manual backup expects of the configured repository `name`. Without a schedule the cluster does not
+    /// know its ID, so it may be any repository whose snapshots the volumes keep.
+    #[must_use]
+    pub fn of_configured(map: &ClusterMap, name: &str, may_be_new: bool) -> Self {
+        if let Some(id) = map.repositories.get(name).and_then(|status| status.id.clone()) {
+            return Self::Id(id);
+        }
+        let known = Vec::from_iter(map.repositories.values().flat_map(|status| &status.id));
+        let is_of_unknown = |snapshot: &Snapshot| {
+            snapshot.is_of_transfer()
+                && !snapshot.is_temporary
+                && known
+                    .iter()
+                    .all(|id| !snapshot.name.starts_with(&format!("backup-{id}-")))
+        };
+        if !may_be_new && map.snapshots().any(|(.., snapshot)| is_of_unknown(snapshot)) {
+            Self::Existing
+        } else {
+            Self::Nothing
+        }
+    }
 }
 
 /// A backup. One with a damaged manifest has only its names and its state.
@@ -88,6 +128,25 @@ impl Backups {
     }
 
     async fn open_or_create(&self) -> Result<Repository> {
+        let Self { location, keys, .. } = self;
+        let (id, remedy) = match &self.expected {
+            Expected::Nothing => return self.open_or_begin().await,
+            Expected::Existing => (None, "give --new-repository if this is its first backup"),
+            Expected::Id(id) => (
+                Some(id),
+                "start again with `weft backup schedule set … --new-repository`",
+            ),
+        };
+        match Repository::open(location, keys).await {
+            Ok(repository) if id.is_none_or(|id| repository.short_id() == *id) => Ok(repository),
+            Ok(_) | Err(weft_backup::Error::NotFound(_)) => Err(Error::refused(format!(
+                "{location} does not have the earlier backups; mount its disk, or {remedy}"
+            ))),
+            Err(error) => Err(of_repository(error)),
+        }
+    }
+
+    async fn open_or_begin(&self) -> Result<Repository> {
         let Self { location, keys, .. } = self;
         if !keys.is_empty() || self.no_encrypt || matches!(location, Location::Directory(_)) {
             return Repository::open_or_create(location, keys)

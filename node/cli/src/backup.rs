@@ -150,6 +150,7 @@ impl RepositoryArgs {
         };
         Ok(Backups {
             no_encrypt: false,
+            expected: Default::default(),
             keys: self
                 .key_file
                 .as_deref()

@@ -241,6 +241,16 @@ fn errors_name_fields_and_not_flags() {
 
     let backup = api.expect(202, "POST repositories/r/backups", json!({ "source": "v" }));
     assert_eq!(finished(&agents, &api, &backup)["state"], "done");
+    // The repository's share is not mounted.
+    let (present, away) = (folder.path().join("backups"), folder.path().join("away"));
+    std::fs::rename(&present, &away).unwrap();
+    let misdirected = api.expect(202, "POST repositories/r/backups", json!({ "source": "v" }));
+    names(
+        &finished(&agents, &api, &misdirected)["failure"],
+        "give `new_repository`",
+    );
+    assert!(!present.exists());
+    std::fs::rename(&away, &present).unwrap();
     let too_small = json!({ "backup": "v", "name": "w", "size_bytes": 1 << 20 });
     let restore = api.expect(202, "POST repositories/r/restore", too_small);
     names(

@@ -107,10 +107,22 @@ struct NewBackup {
     /// Read and store all data again.
     #[serde(default)]
     full: bool,
+    /// Create the repository if it does not exist, although the cluster's volumes have backups in some repository.
+    #[serde(default)]
+    new_repository: bool,
 }
 
 async fn create(call: Call, new: NewBackup) -> Result<Task> {
-    let (backups, NewBackup { source, name, full }) = (open(&call).await?, new.clone());
+    let mut backups = open(&call).await?;
+    let NewBackup {
+        source,
+        name,
+        full,
+        new_repository,
+    } = new.clone();
+    let map = call.client().map().await?;
+    backups.expected =
+        weft_transfer::backup::Expected::of_configured(&map, &call["repository"], new_repository);
     call.client().contents(&source).await?;
     call.service.jobs.start(
         &call,

@@ -301,8 +301,15 @@ mod tests {
             let length = head.iter().find_map(|line| line.strip_prefix("content-length: "));
             let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
             client.read_exact(&mut body).unwrap();
-            let body = format!("<Error><Code>{code}</Code></Error>");
-            let headers = format!("ETag: 1\r\nConnection: close\r\nContent-Length: {}", body.len());
+            let body = if *status == 200 {
+                (*code).to_owned()
+            } else {
+                format!("<Error><Code>{code}</Code></Error>")
+            };
+            let headers = format!(
+                "ETag: 1\r\nLast-Modified: Fri, 01 Jan 2027 00:00:00 GMT\r\nConnection: close\r\nContent-Length: {}",
+                body.len()
+            );
             let reply = format!("HTTP/1.1 {status} X\r\n{headers}\r\n\r\n{body}");
             client.get_mut().write_all(reply.as_bytes()).unwrap();
             head[0].split(' ').next().unwrap().to_owned()
@@ -324,6 +331,29 @@ mod tests {
         bucket.write_new(&"b".into(), vec![1]).await.unwrap();
         bucket.write(&"c".into(), vec![1]).await.unwrap_err();
         assert_eq!(server.join().unwrap(), ["PUT"; 5]);
+    }
+
+    #[tokio::test]
+    async fn a_server_that_overwrites_despite_the_condition_gets_no_repository() {
+        let location = "s3://b/p".parse().unwrap();
+        for (replies, is_refused) in [
+            (
+                &[(200, ""), (412, "PreconditionFailed"), (200, "\x01"), (200, "")],
+                false,
+            ),
+            (&[(200, ""), (200, ""), (200, "\x02"), (200, "")], true),
+        ] {
+            let (bucket, server) = scripted(replies);
+            let store = crate::store::Store::S3(bucket.into());
+            let checked = store.check_conditional_writes(&location, "probe".into()).await;
+            assert_eq!(
+                matches!(checked, Err(Error::Refused(_))),
+                is_refused,
+                "{checked:?}"
+            );
+            assert_eq!(checked.is_err(), is_refused, "{checked:?}");
+            assert_eq!(server.join().unwrap(), ["PUT", "PUT", "GET", "DELETE"]);
+        }
     }
 
     #[tokio::test]

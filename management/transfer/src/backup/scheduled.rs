@@ -10,7 +10,7 @@ use weft_state::map::Volume;
 use weft_state::services::{BackupOutcome, BackupSchedule, BackupStatus, RepositoryStatus};
 
 use super::create::Job;
-use super::{Backups, of_repository};
+use super::{Backups, Expected, of_repository};
 use crate::Log;
 
 /// A repository's name, and the node that runs its schedules.
@@ -55,19 +55,13 @@ impl Assignment {
         status: &RepositoryStatus,
     ) -> Result<Repository> {
         let open = async {
-            let backups = configured()?;
-            let Some(id) = &status.id else {
-                return backups.open_or_create().await;
-            };
-            let location = &backups.location;
-            match Repository::open(location, &backups.keys).await {
-                Ok(repository) if repository.short_id() == *id => Ok(repository),
-                Ok(_) | Err(weft_backup::Error::NotFound(_)) => Err(Error::refused(format!(
-                    "{location} does not have the earlier backups; mount its disk, or start again with \
-                     `weft backup schedule set … --new-repository`"
-                ))),
-                Err(error) => Err(of_repository(error)),
+            let expected = status.id.clone().map_or(Expected::Nothing, Expected::Id);
+            Backups {
+                expected,
+                ..configured()?
             }
+            .open_or_create()
+            .await
         };
         let mut open = std::pin::pin!(open);
         let in_time = tokio::time::timeout(RESPONSE_MAX, &mut open).await;

@@ -138,6 +138,7 @@ pub(super) fn configured(repository: &RepositoryConfig) -> Result<Backups, Error
             location: repository.location.parse()?,
             keys: keys.transpose()?.unwrap_or_default(),
             no_encrypt: repository.no_encrypt,
+            expected: Default::default(),
         })
     };
     read().map_err(|error| Error::new(ErrorKind::Other, format!("{error:#}")))
