@@ -34,8 +34,8 @@ pub struct Membership {
 pub struct InitSpec<'a> {
     /// The cluster's name.
     pub name: &'a str,
-    /// The number of Raft voters to aim for: 1, 3 or 5.
-    pub voters: u32,
+    /// The number of Raft voters to aim for: 1, 3 or 5. With `None` a new cluster has three, and `if_not_exists` accepts any.
+    pub voters: Option<u32>,
     /// Overwrite drives that hold data.
     pub force: bool,
     /// Succeed without a change if the agent is already in a cluster of this name.
@@ -52,7 +52,7 @@ impl<'a> InitSpec<'a> {
     pub fn new(name: &'a str) -> Self {
         Self {
             name,
-            voters: 3,
+            voters: None,
             force: false,
             if_not_exists: false,
             secure: None,
@@ -71,7 +71,8 @@ impl Client {
     pub async fn init(&self, agent: &str, spec: InitSpec<'_>) -> Result<(Membership, Option<Credential>)> {
         validate::address(agent)?;
         validate::cluster_name(spec.name)?;
-        validate::voters(spec.voters)?;
+        let voters = spec.voters.unwrap_or(3);
+        validate::voters(voters)?;
         validate::name("administrator's name", spec.administrator)?;
         // TLS also keeps the request from reaching a release that would ignore the key and create an open cluster.
         let (mut admin, key) = match self.admin_of_new_agent(agent, spec.secure != Some(false)).await {
@@ -83,13 +84,16 @@ impl Client {
         };
         let request = InitRequest {
             cluster_name: spec.name.to_owned(),
-            voters: spec.voters,
+            voters,
             force: spec.force,
             if_not_exists: spec.if_not_exists,
             administrator_key: key.as_ref().map(|key| key.public().0).unwrap_or_default(),
             administrator_name: spec.administrator.to_owned(),
         };
         let reply = agent::reply(agent, admin.init(request).await)?;
+        if reply.already_member {
+            self.at([agent])?.check_existing(spec).await?;
+        }
         let mut credential = None;
         if let Some(key) = key.filter(|_| !reply.already_member) {
             let trust = serde_json::from_str::<TrustList>(&reply.trust_list).unwrap_or_default();
@@ -103,6 +107,28 @@ impl Client {
             already_member: reply.already_member,
         };
         Ok((membership, credential))
+    }
+
+    /// Checks that this client's cluster has the settings that `spec` names.
+    async fn check_existing(&self, spec: InitSpec<'_>) -> Result<()> {
+        if spec.voters.is_none() && spec.secure != Some(false) {
+            return Ok(());
+        }
+        let map = self.map_without_volumes().await?;
+        let name = spec.name;
+        if spec.secure == Some(false) && !map.security.is_open() {
+            return Err(
+                Error::refused(format!("cluster {name} exists, and is secure")).with_hint("leave out --open")
+            );
+        }
+        let own = map.cluster.map(|cluster| u32::from(cluster.settings.voters));
+        match spec.voters.zip(own).filter(|(wanted, own)| wanted != own) {
+            Some((wanted, own)) => Err(Error::refused(format!(
+                "cluster {name} exists, and aims for {own} voters"
+            ))
+            .with_hint(format!("change that with `weft cluster set --voters {wanted}`"))),
+            None => Ok(()),
+        }
     }
 
     /// Checks that this client can connect to the agent at `agent`, which may be in no cluster.

@@ -298,7 +298,7 @@ fn malformed_arguments_are_rejected_before_any_request() {
     rejects(client.init(
         "127.0.0.1:1",
         InitSpec {
-            voters: 2,
+            voters: Some(2),
             ..InitSpec::new("name")
         },
     ));

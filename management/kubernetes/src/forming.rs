@@ -134,7 +134,7 @@ pub(crate) async fn form(
     }
     check_all_new(survey)?;
     let spec = InitSpec {
-        voters: new.voters,
+        voters: Some(new.voters),
         secure: Some(true),
         administrator: ADMINISTRATOR,
         ..InitSpec::new(&new.name)

@@ -125,9 +125,9 @@ pub(crate) enum Command {
         /// Cluster name: up to 64 letters, digits, `-`, `_` and `.`.
         #[arg(long)]
         name: String,
-        /// Number of Raft voters in the metadata service. `weft cluster set --voters` changes the number.
-        #[arg(long, default_value_t = 3, value_parser = one_of([("1", 1_u32), ("3", 3), ("5", 5)]))]
-        voters: u32,
+        /// Number of Raft voters in the metadata service. Default: 3. `weft cluster set --voters` changes the number.
+        #[arg(long, value_parser = one_of([("1", 1_u32), ("3", 3), ("5", 5)]))]
+        voters: Option<u32>,
         /// Overwrite drives that are not empty. Destroys file systems, data of other clusters and any other data.
         #[arg(long)]
         force: bool,

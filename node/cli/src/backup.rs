@@ -268,11 +268,15 @@ impl Session {
             }
             BackupCommand::List { volume, place } => {
                 let header = ["VOLUME", "BACKUP", "CREATED", "SIZE", "ADDED", "STATE", "ORIGIN"];
-                output.rows(
-                    &header,
-                    &place.backups()?.list(volume.as_deref()).await?,
-                    list_row,
-                );
+                let backups = place.backups()?.list(volume.as_deref()).await?;
+                if let Some(volume) = volume.filter(|_| backups.is_empty()) {
+                    let message = format!(
+                        "the repository has no backup of a volume called {}; leave the name out to see all backups",
+                        escape(&volume)
+                    );
+                    return Err(Failure::Error(Exit::NotFound, message));
+                }
+                output.rows(&header, &backups, list_row);
             }
             BackupCommand::Verify {
                 source,

@@ -128,7 +128,7 @@ pub(super) async fn run(
     site.given_secrets = secrets;
     site.scans_everything = args.full_scan;
     if let Some(working) = site.working_agent().map(str::to_owned) {
-        if !args.dry_run && finish_interrupted(output, &site, &working).await? {
+        if !args.dry_run && finish_interrupted(output, &site, &working, args.secure).await? {
             return Ok(());
         }
         if !site.has_returned_drives().await? {
@@ -239,10 +239,20 @@ fn read_secrets(args: &RecoverArgs) -> Result<GivenSecrets> {
 }
 
 /// Joins the agents that an interrupted recovery has left outside the working cluster. Returns whether there were any.
-async fn finish_interrupted(output: Output, site: &Site, working: &str) -> Result<bool> {
+async fn finish_interrupted(
+    output: Output,
+    site: &Site,
+    working: &str,
+    wants_security: bool,
+) -> Result<bool> {
     let joined = site.join_prepared(working).await?;
     if joined.is_empty() {
         return Ok(false);
+    }
+    if wants_security && !site.was_secure() {
+        let message = "an interrupted recovery is finished, but it was begun without --secure, so the cluster is open; run \
+                       `weft security enable`";
+        return Err(Failure::Error(Exit::Refused, message.into()));
     }
     let result = serde_json::json!({ "recovered": true, "joined": joined });
     output.one(&result, |_| {

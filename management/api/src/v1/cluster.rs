@@ -201,7 +201,7 @@ async fn init(call: Call, new: NewCluster) -> Result<Created<CreatedCluster>> {
     let client = bootstrap_client(&call, new.bootstrap_secret).await?;
     let defaults = InitSpec::new(&new.name.0);
     let spec = InitSpec {
-        voters: new.voters.map_or(defaults.voters, |voters| voters.0),
+        voters: new.voters.map(|voters| voters.0),
         force: new.force,
         if_not_exists: true,
         secure: new.secure,

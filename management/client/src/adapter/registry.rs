@@ -208,6 +208,12 @@ impl Client {
         validate::address(address)?;
         let registry = self.adapter_registry().await?;
         registry.map.require(Feature::ManagedAdapters)?;
+        if credential.is_some() && registry.trust.is_none() {
+            return Err(Error::refused(
+                "the cluster is open, so it would not check the adapter's credential",
+            )
+            .with_hint("run `weft security enable` first, or leave out --credential-name"));
+        }
         let credential = registry.trust.as_ref().map(|_| credential.unwrap_or(name));
         let status = registry
             .remote(name, address, credential)?

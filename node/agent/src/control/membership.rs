@@ -160,9 +160,12 @@ impl ControlPlane {
             "no node to join was given; pass the control address of a node of the cluster"
         );
         if let Some(membership) = &self.membership {
-            let reply = self.join_again(membership, &request.members).await?;
+            let confirmed = self.join_again(membership, &request.members).await?;
             self.persist_seeds().await?;
-            return Ok(reply);
+            return confirmed.context(
+                "this agent has stored the addresses, but no leader confirms that it is still in the cluster; run `weft \
+                 join` for the other servers whose addresses have changed, or start the voters, and repeat this command",
+            );
         }
         // The leftover Raft log would be mistaken for a part of the other cluster's log.
         ensure!(
@@ -279,8 +282,12 @@ impl ControlPlane {
     }
 
     /// Handles `weft join` on an agent that is in a cluster. If the seeds are in the same one, the agent learns them,
-    /// which lets nodes find each other whose addresses have all changed.
-    async fn join_again(&self, membership: &Membership, seeds: &[String]) -> anyhow::Result<JoinReply> {
+    /// which lets nodes find each other whose addresses have all changed. Returns `None` if no leader has replied.
+    async fn join_again(
+        &self,
+        membership: &Membership,
+        seeds: &[String],
+    ) -> anyhow::Result<Option<JoinReply>> {
         let NodeIdentity { cluster, node, .. } = membership.identity;
         let mut seeds = seeds.to_vec();
         let is_confirmed = self
@@ -307,15 +314,13 @@ impl ControlPlane {
                 format!("this agent was node {node} of cluster {cluster}, but cannot reach that cluster")
             })?,
         }
-        if !is_confirmed {
-            // The seeds may have led to a leader. If all addresses have changed, there is none until more nodes have joined.
-            self.confirm_membership(membership, CONFIRM_TIMEOUT).await?.ok();
-        }
-        Ok(JoinReply {
+        // The seeds may have led to a leader. If all addresses have changed, there is none until more nodes have joined.
+        let is_confirmed = is_confirmed || self.confirm_membership(membership, LEADER_TIMEOUT).await?.is_ok();
+        Ok(is_confirmed.then(|| JoinReply {
             cluster_id: cluster.to_string(),
             node_id: node.0,
             already_member: true,
-        })
+        }))
     }
 
     /// Asks the leader whether this node is still in the cluster. The inner error says why no leader has replied.

@@ -201,7 +201,10 @@ impl ControlPlane {
         let source = request
             .source
             .context("no drive was given; pass --path or --nvme-tcp")?;
-        if let Some(grown) = self.grow_in_service(&map, source.clone(), request.force).await? {
+        if let Some(grown) = self
+            .grow_in_service(&map, source.clone(), given, request.force)
+            .await?
+        {
             return Ok(grown);
         }
         let AddedDrive { drive, name, bytes } = match source {
@@ -327,6 +330,7 @@ impl ControlPlane {
         &self,
         map: &ClusterMap,
         source: add_drive_request::Source,
+        given: GivenMedia,
         force: bool,
     ) -> anyhow::Result<Option<AddDriveReply>> {
         let external = match &source {
@@ -345,6 +349,17 @@ impl ControlPlane {
                 add_drive_request::Source::ThirdParty(_) => external,
             };
             let Some(id) = id else { return Ok(None) };
+            if let Some(known) = data_plane.map().drives.get(&id) {
+                let own = known.media();
+                ensure!(
+                    given.for_known_drive(own, own.unit) == own,
+                    "drive {} is in service with the class {} and an indirection unit of {}; to change those, set them for \
+                     the drive in its agent's configuration",
+                    known.name,
+                    own.class,
+                    own.unit
+                );
+            }
             // Use a separate task, so that a timeout does not interrupt the change of the label.
             let growing = tokio::task::spawn_local(async move {
                 let has_grown = data_plane.drives().grow_on_request(id, overwrite(force)).await?;

@@ -25,6 +25,9 @@ use crate::{Result, Session};
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Guessed.
+const QUEUES_DEFAULT: u16 = 4;
+
 /// The arguments that name a mapping.
 #[derive(Debug, Args)]
 pub(crate) struct MappingArgs {
@@ -51,9 +54,10 @@ pub(crate) struct MapArgs {
     /// Map the volume again at each boot, until `weft volume unmap`. Needs systemd and the kernel's NVMe/TCP host.
     #[arg(long)]
     persistent: bool,
-    /// The most I/O queues on each path. Each queue is a connection to a node.
-    #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=128))]
-    queues: u16,
+    /// The most I/O queues on each path. Each queue is a connection to a node. Default: the number that the volume is
+    /// already mapped with, otherwise 4.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=128))]
+    queues: Option<u16>,
     /// The transport to the nodes. rdma needs the kernel's NVMe host and rdma-core. Default: the transport that the
     /// volume is already mapped with, otherwise tcp.
     #[arg(long, value_parser = one_of(TRANSPORTS))]
@@ -160,6 +164,17 @@ fn check_closed(link: &Link, device: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Refuses another number of queues for a device that has `open` ones. Linux opens at most one queue for each CPU.
+fn check_queues(link: &Link, wanted: u16, open: u16) -> anyhow::Result<()> {
+    let cpus = std::thread::available_parallelism()?.get();
+    ensure!(
+        open <= wanted && usize::from(open) >= cpus.min(wanted.into()),
+        "{} is mapped with {open} queues; unmap it before you change --queues",
+        link.key()
+    );
+    Ok(())
+}
+
 /// Removes a link and its device, unless the device is open.
 pub(super) fn disconnect(host: &Host, link: &Link) -> anyhow::Result<()> {
     if let Some(device) = host.device(link.key()) {
@@ -256,6 +271,16 @@ impl Session {
         host.check_no_other_user(link.key(), &wanted.subnqn)?;
 
         let saved = saved.map(|saved| saved.target);
+        let open_queues = host.io_queues(link.key());
+        if let Some((wanted, open)) = args.queues.zip(open_queues) {
+            check_queues(&link, wanted, open)?;
+        }
+        let saved_queues = saved.as_ref().and_then(|saved| saved.io_queues);
+        let queues = args
+            .queues
+            .or(saved_queues)
+            .or(open_queues)
+            .unwrap_or(QUEUES_DEFAULT);
         let former = host.transport(link.key()).or(saved.map(|saved| saved.transport));
         let transport = args.transport.or(former).unwrap_or_default();
         let was_mapped = host.device(link.key()).is_some();
@@ -271,7 +296,7 @@ impl Session {
             if target.subnqn != wanted.subnqn {
                 return Err(anyhow!("{name} was replaced meanwhile; repeat the command").into());
             }
-            target.io_queues = Some(args.queues);
+            target.io_queues = Some(queues);
             let device = connect(&host, link.key(), &target, tls_key.as_deref())?;
             link.set(&device)?;
             page_cache::forget(&device)?;
