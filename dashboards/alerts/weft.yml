@@ -455,6 +455,14 @@ groups:
         annotations:
           summary: "drive {{ $labels.subject }} cannot take its configured class"
           runbook: "docs/operating/alerts.md#weftdriveclassrefused"
+      - alert: WeftDiskShared
+        expr: "max by (subject) (weft_health_check{code=\"drive_disk_shared\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "drive {{ $labels.subject }} shares its disk with another drive"
+          runbook: "docs/operating/alerts.md#weftdiskshared"
       - alert: WeftArrayShared
         expr: "max by (subject) (weft_health_check{code=\"drive_array_shared\"})"
         for: 30m

@@ -212,6 +212,9 @@ pub struct DriveObservations {
     /// Why local drives do not have the class or the indirection unit that they were given.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub refused_media: BTreeMap<DriveId, String>,
+    /// Each local drive that lies on the same disk as another drive, with that drive.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub on_one_disk: BTreeMap<DriveId, DriveId>,
     /// The bytes written to each local drive per day.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub written_per_day: BTreeMap<DriveId, u64>,

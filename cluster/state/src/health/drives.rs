@@ -80,6 +80,20 @@ pub(super) fn check(outage: Outage<'_>, reports: &Reports, found: &mut Findings)
             );
             found.add(Code::DriveSmart, Severity::Warning, name, warning, &action);
         }
+        let neighbour = reports
+            .values()
+            .find_map(|report| report.drives.on_one_disk.get(&drive.id));
+        if let Some(other) = neighbour.and_then(|id| map.drives.get(id)) {
+            let action = "drain and remove all but one drive of the disk; until then volumes survive fewer failures than \
+                          health says";
+            found.add(
+                Code::DriveDiskShared,
+                Severity::Warning,
+                name,
+                &format!("with {}", other.name),
+                action,
+            );
+        }
         if let Some(refusal) = reports
             .values()
             .find_map(|report| report.drives.refused_media.get(&drive.id))

@@ -155,6 +155,13 @@ impl LocalDrives {
             .iter()
             .filter_map(|(id, local)| Some((*id, local.refused_media.borrow().clone()?)));
         report.drives.refused_media = refused.collect();
+        let neighbour = |(id, local): (&DriveId, &Rc<LocalDrive>)| {
+            let mut others = active.iter().filter(|(other, _)| *other != id);
+            let (other, _) =
+                others.find(|(_, other)| local.drive.disk_shared_with(&other.drive).is_some())?;
+            Some((*id, *other))
+        };
+        report.drives.on_one_disk = active.iter().filter_map(neighbour).collect();
         report.drives.written_per_day = self.daily_writes.current();
         report.drives.devices = active
             .iter()

@@ -166,6 +166,25 @@ impl LocalDrive {
         }
     }
 
+    /// Refuses a new drive that lies on the same disk as one of the `open` drives.
+    pub(super) fn expect_own_disk(self: &Rc<Self>, open: &OpenDrives) -> anyhow::Result<()> {
+        for other in open
+            .borrow()
+            .iter()
+            .filter(|other| !Rc::ptr_eq(other, self) && !other.is_gone())
+        {
+            if let Some(disk) = self.drive.disk_shared_with(&other.drive) {
+                bail!(
+                    "drive {} lies on the disk {disk}, as drive {} does, so they would fail together; use each disk for \
+                     one drive only",
+                    self.path.display(),
+                    other.path.display()
+                );
+            }
+        }
+        Ok(())
+    }
+
     /// Refuses a labelled drive to which another program has written.
     pub(super) fn expect_no_foreign_data(&self) -> Result<(), LabelError> {
         self.foreign

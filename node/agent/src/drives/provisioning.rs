@@ -80,12 +80,19 @@ impl ControlPlane {
                     state.expect_no_secure_label()?;
                 }
                 let drives = state.drives.borrow().clone();
+                // `force` overwrites all drives, so the refusal that advises it names them all.
+                let mut refusals = Vec::new();
                 for drive in drives {
+                    if !drive.has_label_of(cluster.id) {
+                        drive.expect_own_disk(&state.drives)?;
+                    }
                     let path = drive.path.clone();
                     let cluster = cluster.clone();
-                    let check = async move { drive.check(&cluster, force).await };
-                    finish_within(JOIN_DRIVE_TIMEOUT, &path, "respond", check).await?;
+                    let check = async move { Ok(drive.check(&cluster, force).await) };
+                    let checked = finish_within(JOIN_DRIVE_TIMEOUT, &path, "respond", check).await?;
+                    refusals.extend(checked.err().map(|error| format!("{error:#}")));
                 }
+                ensure!(refusals.is_empty(), "{}", refusals.join("; also, "));
                 Ok(())
             })
             .await?
@@ -421,6 +428,7 @@ impl ControlPlane {
         force: bool,
     ) -> anyhow::Result<AddedDrive> {
         let check = cluster.clone();
+        let cluster_id = cluster.id;
         let persisted = candidate.config.clone();
         let path = persisted.path.clone();
         let is_open = self.security.phase() < Phase::Required;
@@ -449,6 +457,9 @@ impl ControlPlane {
                 };
                 let drive = open_and_check(candidate, name, check, force, ADD_OPEN_TIMEOUT).await?;
                 drive.expect_unique_label(&state.drives)?;
+                if !drive.has_label_of(cluster_id) {
+                    drive.expect_own_disk(&state.drives)?;
+                }
                 if is_open {
                     drive.expect_no_secure_label()?;
                 }

@@ -58,6 +58,8 @@ pub(super) struct Probed {
     pub(super) volatile_write_cache: bool,
     pub(super) stated: Stated,
     pub(super) lun: Option<Lun>,
+    /// The kernel's names of the disks that hold a block device.
+    pub(super) disks: std::collections::BTreeSet<String>,
     pub(super) zones: Option<super::zones::Report>,
 }
 
@@ -182,6 +184,10 @@ pub(super) fn open(
         volatile_write_cache,
         zones,
         lun,
+        disks: match kind {
+            DriveKind::File => Default::default(),
+            DriveKind::BlockDevice => super::sysfs::lowest_disks(device_directory(stat.st_rdev)),
+        },
         stated: match kind {
             DriveKind::File => Stated::default(),
             DriveKind::BlockDevice => Stated::read(&disk_directory(stat.st_rdev)),

@@ -34,6 +34,7 @@ pub(super) struct Shared {
     pub(super) volatile_write_cache: bool,
     pub(super) stated: super::Stated,
     pub(super) lun: Option<super::lun::Lun>,
+    pub(super) disks: std::collections::BTreeSet<String>,
     /// Set while a zoned drive is opened.
     pub(super) zoned: OnceLock<Arc<crate::zoned::ZonedState>>,
     pub(super) writes: Arc<WriteSignal>,
@@ -71,6 +72,7 @@ impl Shared {
             volatile_write_cache: probed.volatile_write_cache,
             stated: probed.stated,
             lun: probed.lun,
+            disks: probed.disks,
             zoned: OnceLock::new(),
             writes: Arc::default(),
             written_bytes: AtomicU64::new(0),

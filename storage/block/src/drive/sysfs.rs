@@ -1,5 +1,6 @@
 //! What the kernel says of a block device (Documentation/ABI/stable/sysfs-block).
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use weft_proto::media::IndirectionUnit;
@@ -90,6 +91,18 @@ pub(super) fn whole_disk(device: PathBuf) -> PathBuf {
     }
 }
 
+/// Returns the names of the disks that hold the block device at `device`: its own disk, or the disks below a stacked device.
+pub(super) fn lowest_disks(device: PathBuf) -> BTreeSet<String> {
+    let Ok(disk) = whole_disk(device).canonicalize() else {
+        return BTreeSet::new();
+    };
+    let mut lower = BTreeSet::from_iter(entries(disk.join("slaves")).flat_map(lowest_disks));
+    if lower.is_empty() {
+        lower.extend(disk.file_name().map(|name| name.to_string_lossy().into_owned()));
+    }
+    lower
+}
+
 /// Returns the paths in a directory; none if the directory cannot be read.
 pub(super) fn entries(directory: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
     std::fs::read_dir(directory)
@@ -108,6 +121,31 @@ pub(super) fn queue_attribute(disk: &Path, name: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn partitions_and_logical_volumes_lead_to_their_disk() {
+        let root = tempfile::tempdir().unwrap();
+        let at = |name: &str| root.path().join(name);
+        for directory in [
+            "sda/queue",
+            "sda/sda1",
+            "sda/sda2",
+            "sdb/queue",
+            "dm-0/queue",
+            "dm-0/slaves",
+        ] {
+            std::fs::create_dir_all(at(directory)).unwrap();
+        }
+        std::os::unix::fs::symlink(at("sda/sda2"), at("dm-0/slaves/sda2")).unwrap();
+        for (device, disk) in [
+            ("sda", "sda"),
+            ("sda/sda1", "sda"),
+            ("dm-0", "sda"),
+            ("sdb", "sdb"),
+        ] {
+            assert_eq!(lowest_disks(at(device)), [disk.to_owned()].into());
+        }
+    }
 
     fn disk(root: &Path, name: &str, [physical, minimum, rotational]: [u32; 3]) -> PathBuf {
         let queue = root.join(name).join("queue");
