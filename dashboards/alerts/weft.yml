@@ -718,6 +718,14 @@ groups:
         annotations:
           summary: "the backup of volume {{ $labels.subject }} is overdue"
           runbook: "docs/operating/alerts.md#weftbackupoverdue"
+      - alert: WeftBackupsStopped
+        expr: "max by (subject) (weft_health_check{code=\"backups_stopped\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "volume {{ $labels.subject }} is no longer backed up"
+          runbook: "docs/operating/alerts.md#weftbackupsstopped"
       - alert: WeftBackupDamaged
         expr: "max by (subject) (weft_health_check{code=\"backup_damaged\"})"
         for: 5m

@@ -288,6 +288,10 @@ features! {
         PrivateMetrics,
         /// A node's certificate names the node's addresses.
         CertifiedAddresses,
+        /// A volume remembers the repositories to which it was backed up, until an administrator removes that schedule.
+        ExpectedBackups,
+        /// A site that has been promoted by force tells the other site.
+        ContestedPrimaries,
     }
 }
 
@@ -325,9 +329,8 @@ impl Command {
             Self::Security(SecurityCommand::SetPrivateMetrics(_)) => Feature::PrivateMetrics.level(),
             Self::Security(SecurityCommand::SetAddresses { .. }) => Feature::CertifiedAddresses.level(),
             Self::Consented(_) | Self::Service(ServiceCommand::Gap(_)) => Feature::Protection.level(),
-            Self::Service(ServiceCommand::Replication(_)) | Self::Security(SecurityCommand::SetReplicated { .. }) => {
-                Feature::Replication.level()
-            }
+            Self::Service(ServiceCommand::Replication(command)) => command.feature().level(),
+            Self::Security(SecurityCommand::SetReplicated { .. }) => Feature::Replication.level(),
             Self::Security(SecurityCommand::AddCredential { grant, .. }) if !grant.replicated.is_empty() => {
                 Feature::Replication.level()
             }

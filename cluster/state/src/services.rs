@@ -107,6 +107,9 @@ pub struct Services {
     /// The results of all backup schedules that cover the volume, by repository. Level 7.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub backups: BTreeMap<String, BackupStatus>,
+    /// The repositories to which the volume was last backed up by a schedule, at this site or the other. Level 9.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub expected_backups: BTreeSet<String>,
     /// The volume's labels. Level 7.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: Labels,

@@ -214,3 +214,25 @@ tests:
           - exp_labels: { subject: s, severity: warning }
             exp_annotations: { summary: "node s lacks a filter", runbook: "docs/operating/alerts.md#weftfiltermissing" }
       - { alertname: WeftFilterMissing, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="backups_stopped", severity="warning", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - alertname: WeftBackupsStopped
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: warning }
+            exp_annotations: { summary: "volume s is no longer backed up", runbook: "docs/operating/alerts.md#weftbackupsstopped" }
+      - { alertname: WeftBackupsStopped, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="drive_disk_shared", severity="warning", subject="d1"}', values: '1x8 stale' }
+    alert_rule_test:
+      - alertname: WeftDiskShared
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: d1, severity: warning }
+            exp_annotations: { summary: "drive d1 shares its disk with another drive", runbook: "docs/operating/alerts.md#weftdiskshared" }
+      - { alertname: WeftDiskShared, eval_time: 20m, exp_alerts: [] }

@@ -160,7 +160,8 @@ impl Client {
         Err(Error::not_found("repository", repository, known.iter()).with_hint(hint))
     }
 
-    /// Removes a schedule. Its backups stay. Returns the remaining schedules of `subject`.
+    /// Removes a schedule, or accepts that a volume's backups have stopped. The backups stay.
+    /// Returns the remaining schedules of `subject`.
     pub async fn remove_backup_schedule(
         &self,
         subject: BackupSubject<'_>,
@@ -176,7 +177,11 @@ impl Client {
             Scope::Object(BackupScope::Pool(id)) => &map.pools[&id].backup_schedules,
             Scope::Selector(selector) => map.selections.get(selector).map_or(&none, |known| &known.backups),
         };
-        if !own.contains_key(repository) {
+        let declines = map.volumes_whose_backups_stopped().any(|volume| {
+            scope == Scope::Object(BackupScope::Volume(volume.id))
+                && volume.services.expected_backups.contains(repository)
+        });
+        if !own.contains_key(repository) && !declines {
             return Err(Error::not_found("backup schedule", repository, own.keys())
                 .with_hint("see `weft backup schedule list`; a pool's schedule is removed with --pool"));
         }

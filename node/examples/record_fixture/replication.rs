@@ -64,6 +64,10 @@ pub(crate) fn commands(primary: &Volume, new: NewVolume, replica: VolumeId) -> V
         C::Retire {
             points: [(primary.id, PointId(9))].into(),
         },
+        C::Contest {
+            volumes: [primary.id].into(),
+            term: 1,
+        },
         C::Add(Box::new(NewReplica {
             new,
             key: None,

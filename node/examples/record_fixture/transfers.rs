@@ -139,7 +139,8 @@ pub(crate) fn commands(last: &Volume, level: Level) -> anyhow::Result<Vec<Comman
         let mut primary = last.clone();
         primary.services.last_snapshot += 1;
         let replication = crate::replication::commands(&primary, replica, VolumeId(volume.0 + 1));
-        commands.extend(replication.into_iter().map(Command::from));
+        let replication = replication.into_iter().map(Command::from);
+        commands.extend(replication.filter(|command| command.level() <= level));
     }
     Ok(commands)
 }

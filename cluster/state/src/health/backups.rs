@@ -30,6 +30,17 @@ pub(super) fn check(map: &ClusterMap, reports: &Reports, unix_now: u64, found: &
             );
         }
     }
+    for volume in map.volumes_whose_backups_stopped() {
+        let name = &volume.name;
+        let former = Vec::from_iter(volume.services.expected_backups.iter().map(String::as_str));
+        let action = format!(
+            "add a schedule with `weft backup schedule set {name}`, or do without backups: `weft backup schedule remove \
+             {name} --repository {}`",
+            former[0]
+        );
+        let detail = format!("formerly to {}", former.join(", "));
+        found.add(Code::BackupsStopped, Severity::Warning, name, &detail, &action);
+    }
     for (volume, repository, schedule, status) in map.scheduled_backups() {
         let name = &volume.name;
         let failing = || [(Code::RepositoryFailing, repository.clone())];

@@ -172,6 +172,7 @@ codes! {
     RepositoryFailing = "repository_failing", "backup repositories that cannot be opened or pruned";
     BackupFailed = "backup_failed", "volumes whose last scheduled backup has failed";
     BackupOverdue = "backup_overdue", "volumes whose scheduled backup is overdue";
+    BackupsStopped = "backups_stopped", "volumes that had scheduled backups, and have no schedule now";
     BackupDamaged = "backup_damaged", "volumes whose backups fail their verification";
     AdapterWithoutSecret = "adapter_without_secret", "attachments of adapters without a secret, whose name any machine can claim";
     HostReadmitted = "host_readmitted", "hosts that prove only their addresses since a recovery has lost their secrets";
@@ -255,6 +256,7 @@ impl Code {
         Self::NodeFlapping,
         Self::KeyNotStored,
         Self::BackupOverdue,
+        Self::BackupsStopped,
         Self::BackupDamaged,
         Self::AdapterWithoutSecret,
         Self::HostReadmitted,

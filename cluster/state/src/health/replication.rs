@@ -52,8 +52,8 @@ pub(super) fn check(map: &ClusterMap, reports: &Reports, unix_now: u64, found: &
 fn problem_of(map: &ClusterMap, reports: &Reports, group: &Group<'_>) -> Option<String> {
     let Some(peer) = &group.plan().peer else {
         let name = group.name();
-        return (!group.is_primary())
-            .then(|| format!("no peer is set; run `weft replication set {name} --peer NAME`"));
+        let lacks_peer = || format!("no peer is set; run `weft replication set {name} --peer NAME`");
+        return (!group.is_primary()).then(lacks_peer).or_else(|| group.problem());
     };
     let mut agents = reports.iter().filter(|(node, _)| !map.is_witness(**node));
     if !map.peers.contains_key(peer) && !agents.any(|(_, report)| report.agent.peers.contains(peer)) {
@@ -61,7 +61,7 @@ fn problem_of(map: &ClusterMap, reports: &Reports, group: &Group<'_>) -> Option<
             "no node that is up has {peer} under [[peer]] in its configuration"
         ));
     }
-    group.record.error.clone()
+    group.problem()
 }
 
 /// Describes the oldest point of a primary whose other site has not asked for a point for a long time.

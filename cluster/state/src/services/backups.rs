@@ -3,6 +3,7 @@
 //! A schedule names a repository of the agents' configuration, so the state holds no location and no credential. The
 //! leader gives each repository to one node, its *runner*, which backs up, prunes and verifies.
 
+mod expected;
 mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -330,6 +331,7 @@ impl ClusterMap {
                 .backup_schedules(volume)
                 .into_keys()
                 .eq(volume.services.backups.keys())
+                || self.lacks_expectation(volume)
         })
     }
 
@@ -442,22 +444,24 @@ impl ClusterState {
         schedule: Option<BackupSchedule>,
     ) -> Result<bool, Refusal> {
         self.check_backup_schedule(&repository, schedule)?;
-        let schedules = match scope {
-            BackupScope::Volume(id) => &mut self.volume_mut(id)?.services.backup_schedules,
-            BackupScope::Pool(id) => {
-                &mut self
-                    .map
-                    .pools
-                    .get_mut(&id)
-                    .ok_or(Refusal::NoSuchPool(id))?
-                    .backup_schedules
-            }
-        };
-        let before = match schedule {
-            Some(schedule) => schedules.insert(repository, schedule),
-            None => schedules.remove(&repository),
-        };
-        Ok(before != schedule)
+        let has_changed = self.change_schedules_to(&repository, |state| {
+            let schedules = match scope {
+                BackupScope::Volume(id) => &mut state.volume_mut(id)?.services.backup_schedules,
+                BackupScope::Pool(id) => {
+                    let pool = state.map.pools.get_mut(&id);
+                    &mut pool.ok_or(Refusal::NoSuchPool(id))?.backup_schedules
+                }
+            };
+            let before = match schedule {
+                Some(schedule) => schedules.insert(repository.clone(), schedule),
+                None => schedules.remove(&repository),
+            };
+            Ok(before != schedule)
+        })?;
+        Ok(match (scope, schedule) {
+            (BackupScope::Volume(id), None) => self.decline_backups(id, &repository) || has_changed,
+            _ => has_changed,
+        })
     }
 
     /// Forgets a repository's ID and the volumes' results, since the next repository of this name has none of the backups.
@@ -496,10 +500,14 @@ impl ClusterState {
             let volume = &self.map.volumes[&id];
             let wanted = BTreeSet::from_iter(self.map.backup_schedules(volume).into_keys().cloned());
             let known = BTreeSet::from_iter(volume.services.backups.keys().cloned());
+            let is_new = self.map.lacks_expectation(volume);
             known
                 .difference(&wanted)
                 .for_each(|repository| self.end_backups(id, repository));
             if let Ok(volume) = self.volume_mut(id) {
+                if is_new {
+                    volume.services.expected_backups.clone_from(&wanted);
+                }
                 let new = BackupStatus {
                     scheduled_at: time,
                     ..BackupStatus::default()

@@ -75,6 +75,9 @@ pub struct Replication {
     /// When the other site last requested a point, in seconds since 1970.
     #[serde(default, skip_serializing_if = "is_default")]
     pub last_taken_at: u64,
+    /// The volume is a primary, and the other site has said that it has a primary too. Level 9.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_contested: bool,
 }
 
 /// The settings of a group.
@@ -203,6 +206,7 @@ impl Replication {
     pub(super) fn keep_only_role(&mut self) {
         self.error = None;
         self.last_taken_at = 0;
+        self.is_contested = false;
         if let Some(replica) = &mut self.replica {
             *replica = Replica {
                 yielded: replica.yielded,

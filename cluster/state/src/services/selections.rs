@@ -171,11 +171,13 @@ impl ClusterState {
                 schedule,
             } => {
                 self.check_backup_schedule(&repository, schedule)?;
-                self.change_selection(selector, None, |selection| {
-                    selection.backups.remove(&repository);
-                    selection
-                        .backups
-                        .extend(schedule.map(|schedule| (repository, schedule)));
+                self.change_schedules_to(&repository, |state| {
+                    state.change_selection(selector, None, |selection| {
+                        selection.backups.remove(&repository);
+                        selection
+                            .backups
+                            .extend(schedule.map(|schedule| (repository.clone(), schedule)));
+                    })
                 })?
             }
         };

@@ -281,7 +281,14 @@ fn each_feature_keeps_its_released_level() {
         ),
         (
             9,
-            &[HostProofs, ExposedSecrets, PrivateMetrics, CertifiedAddresses],
+            &[
+                HostProofs,
+                ExposedSecrets,
+                PrivateMetrics,
+                CertifiedAddresses,
+                ExpectedBackups,
+                ContestedPrimaries,
+            ],
         ),
     ];
     for &feature in Feature::ALL {

@@ -134,7 +134,7 @@ impl ReplicationInfo {
         let plan = group.plan();
         let name = group.name();
         let lacks_peer = || format!("no peer is set; run `weft replication set {name} --peer NAME`");
-        let problem = group.record.error.clone();
+        let problem = group.problem();
         let diverged = group.members.iter().flat_map(|member| {
             let snapshots = member.services.snapshots.values();
             let kept = snapshots.filter(|snapshot| snapshot.is_diverged);

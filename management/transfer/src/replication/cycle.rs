@@ -132,7 +132,13 @@ impl Attempt {
             let pairing = view.pairing(&self.name)?;
             let request = pairing.group.requested();
             match pairing.next_step() {
-                Step::Report(outcome) => return self.report(&pairing.group, request, outcome).await,
+                Step::Report(outcome) => {
+                    // Two primaries are a failure, so the next attempt repeats a notice that is lost.
+                    if let Some(notice) = pairing.contest() {
+                        let _ = peer.propose_replication(notice).await;
+                    }
+                    return self.report(&pairing.group, request, outcome).await;
+                }
                 Step::Copy(target) => {
                     let taken_at = self.local_time_of(&peer, &pairing, target).await?;
                     // A resumed cycle keeps its own request.

@@ -168,6 +168,7 @@ cases! {
     // Backups, replication and secrets.
     backup_overdue: BackupOverdue, three(), miss_a_backup,
         [See("backup schedule list"), Do("check that node-2 can write to the repository", store_a_backup)];
+    backups_stopped: BackupsStopped, three(), lose_the_schedule, [Run("backup schedule remove")];
     replication_behind_and_paused: ReplicationBehind, three(), |w| w.replicate(Some(Replica::default()), true),
         [Run("replication resume")];
     replication_behind_and_slow: ReplicationBehind, three(), |w| { w.replicate(Some(Replica::default()), false); w.pause() },
@@ -301,6 +302,15 @@ fn miss_a_backup(world: &mut World) {
     world.apply(BackupCommand::Assign {
         repository: "nas".into(),
         runner: Some(NodeId(2)),
+    });
+}
+
+fn lose_the_schedule(world: &mut World) {
+    miss_a_backup(world);
+    let volume = world.leader.state.map.volumes.get_mut(&VOLUME).unwrap();
+    volume.services.backup_schedules.clear();
+    world.apply(BackupCommand::Track {
+        time: world.leader.time,
     });
 }
 

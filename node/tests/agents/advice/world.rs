@@ -348,6 +348,7 @@ impl World {
             replica,
             error: None,
             last_taken_at: 0,
+            is_contested: false,
         }));
     }
 

@@ -10,7 +10,7 @@ use crate::command::NewVolume;
 use crate::events::Sender;
 use crate::labels::Labels;
 use crate::services::{PartialQos, Qos, ServiceCommand, WrappedKey};
-use crate::{ClusterMap, ClusterState, Command, Refusal, Reply};
+use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply};
 
 /// A volume that is created as a replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +42,9 @@ pub struct Finished {
     pub qos: Qos,
     pub qos_ceiling: PartialQos,
     pub term: u64,
+    /// Level 9.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub expected_backups: BTreeSet<String>,
 }
 
 /// How a runner's attempt has ended.
@@ -141,6 +144,8 @@ pub enum ReplicationCommand {
     },
     /// The second site no longer needs these points of primaries.
     Retire { points: BTreeSet<(VolumeId, PointId)> },
+    /// The second site says that it has the primaries of `term` for these volumes. Level 9.
+    Contest { volumes: BTreeSet<VolumeId>, term: u64 },
 }
 
 impl From<ReplicationCommand> for Command {
@@ -150,6 +155,18 @@ impl From<ReplicationCommand> for Command {
 }
 
 impl ReplicationCommand {
+    pub(crate) fn feature(&self) -> Feature {
+        match self {
+            Self::Contest { .. } => Feature::ContestedPrimaries,
+            Self::Finish { members, .. }
+                if members.values().any(|source| !source.expected_backups.is_empty()) =>
+            {
+                Feature::ExpectedBackups
+            }
+            _ => Feature::Replication,
+        }
+    }
+
     /// Cycles would push all other events out of the history.
     pub(in crate::services) fn sender(&self) -> Option<Sender> {
         match self {
@@ -165,7 +182,8 @@ impl ReplicationCommand {
             | Self::Finish { .. }
             | Self::Report { .. }
             | Self::Take { .. }
-            | Self::Retire { .. } => None,
+            | Self::Retire { .. }
+            | Self::Contest { .. } => None,
         }
     }
 }
@@ -181,6 +199,9 @@ impl Command {
             }
             Self::Service(ServiceCommand::Replication(ReplicationCommand::Retire { points })) => {
                 points.iter().all(|(volume, _)| granted.contains(volume))
+            }
+            Self::Service(ServiceCommand::Replication(ReplicationCommand::Contest { volumes, .. })) => {
+                volumes.is_subset(granted)
             }
             _ => false,
         }
@@ -274,6 +295,7 @@ impl ClusterState {
                 self.take_point(&enrolment, &volumes, point, seed, at)?
             }
             C::Retire { points } => self.retire_for_second_site(&points),
+            C::Contest { volumes, term } => self.contest(&volumes, term),
         };
         Ok(self.reply_to_change(has_changed))
     }

@@ -219,6 +219,7 @@ impl ClusterState {
         let services = &mut self.volume_mut(id)?.services;
         services.qos = source.qos;
         services.qos_ceiling = source.qos_ceiling;
+        services.expect_backups(&source.expected_backups);
         let mut changes = LabelChanges::from_iter(services.labels.keys().map(|key| (key.clone(), None)));
         changes.extend(
             source

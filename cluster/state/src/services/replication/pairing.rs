@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 use weft_proto::id::{ClusterId, VolumeId};
 
 use super::{Cycle, Finished, Group, Outcome, PointId, ReplicationCommand};
-use crate::ClusterMap;
 use crate::map::Volume;
 use crate::model::Operation;
 use crate::security::{Phase, Role};
 use crate::services::Services;
+use crate::{ClusterMap, Feature, Level};
 
 /// What one site needs to know of the other site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,6 +19,9 @@ pub struct Site {
     pub cluster: ClusterId,
     /// Whether the cluster refuses callers without a certificate.
     pub is_secure: bool,
+    /// The cluster's level, if the agent that has read the site tells it.
+    #[serde(default)]
+    pub level: Level,
     /// The volumes that the site can replicate and shows to the caller.
     pub volumes: Vec<Volume>,
 }
@@ -47,6 +50,7 @@ impl Volume {
             qos_ceiling: own.qos_ceiling,
             labels: own.labels.clone(),
             filters: own.filters.clone(),
+            expected_backups: own.expected_backups.clone(),
             replication: own.replication.clone(),
             ..Services::default()
         };
@@ -87,6 +91,7 @@ impl ClusterMap {
         Some(Site {
             cluster: self.cluster.as_ref()?.id,
             is_secure: self.security.phase == Phase::Required,
+            level: self.level,
             volumes: self
                 .volumes_for(Operation::Replicate)
                 .map(Volume::as_seen_by_second_site)
@@ -162,6 +167,8 @@ pub struct Pairing<'a> {
     /// One pair for each member.
     pub pairs: Vec<Pair<'a>>,
     own_cluster: ClusterId,
+    own_level: Level,
+    site_level: Level,
 }
 
 /// What the runner of a group does next.
@@ -211,7 +218,22 @@ impl<'a> Group<'a> {
             pairs: self.members.iter().map(pair).collect::<Result<_, String>>()?,
             group: self.clone(),
             own_cluster,
+            own_level: map.level,
+            site_level: site.level,
         })
+    }
+
+    /// Returns the name of a group at `site` in which a counterpart of any member is a primary.
+    #[must_use]
+    pub fn primary_at<'s>(&self, map: &ClusterMap, site: &'s Site) -> Option<&'s str> {
+        let own_cluster = map.cluster.as_ref()?.id;
+        let sources = self
+            .members
+            .iter()
+            .filter_map(|own| site.counterpart_of(own, own_cluster));
+        let mut records = sources.flat_map(|source| &source.services.replication);
+        let primary = records.find(|record| record.replica.is_none() && record.partner == own_cluster);
+        primary.map(|record| record.group.as_str())
     }
 }
 
@@ -304,13 +326,10 @@ impl Pairing<'_> {
     #[must_use]
     pub fn next_step(&self) -> Step {
         let group = &self.group;
-        let name = group.name();
         let failed = |reason: String| Step::Report(Outcome::Failed(reason));
         let primaries = self.sources().filter(|source| source.replica().is_none()).count();
         if group.is_primary() && primaries > 0 {
-            return failed(format!(
-                "both sites have a primary; at the site that is to follow, detach its hosts and run `weft replication demote {name}`"
-            ));
+            return failed(group.has_two_primaries());
         }
         if group.is_primary() {
             return Step::Report(Outcome::Idle);
@@ -404,6 +423,20 @@ impl Pairing<'_> {
         (!points.is_empty()).then_some(ReplicationCommand::Retire { points })
     }
 
+    /// Returns the command that tells the other site of two primaries, unless that site knows. It may have no peer to ask.
+    #[must_use]
+    pub fn contest(&self) -> Option<ReplicationCommand> {
+        let term = self.group.highest_term();
+        let is_unaware = |pair: &&Pair<'_>| {
+            let record = pair.source.services.replication.as_ref();
+            record
+                .is_some_and(|record| record.replica.is_none() && !record.is_contested && record.term <= term)
+        };
+        let volumes = BTreeSet::from_iter(self.pairs.iter().filter(is_unaware).map(|pair| pair.source.id));
+        let is_due = self.group.is_primary() && self.site_level.supports(Feature::ContestedPrimaries);
+        (is_due && !volumes.is_empty()).then_some(ReplicationCommand::Contest { volumes, term })
+    }
+
     /// Returns the command with which the other site takes `point`.
     #[must_use]
     pub fn take(&self, point: PointId, seed: [u8; 16], at: u64) -> ReplicationCommand {
@@ -466,6 +499,11 @@ impl Pairing<'_> {
             qos: pair.source.services.qos,
             qos_ceiling: pair.source.services.qos_ceiling,
             term: pair.source_term(),
+            expected_backups: if self.own_level.supports(Feature::ExpectedBackups) {
+                pair.source.services.expected_backups.clone()
+            } else {
+                BTreeSet::new()
+            },
         };
         ReplicationCommand::Finish {
             group: self.group.name().to_owned(),

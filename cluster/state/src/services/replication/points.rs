@@ -262,6 +262,7 @@ impl ClusterState {
             });
             record.plan.every_seconds = enrolment.every_seconds;
             record.last_taken_at = at;
+            record.is_contested = false;
         }
         Ok(true)
     }
@@ -279,6 +280,7 @@ impl Replication {
             replica: None,
             error: None,
             last_taken_at: 0,
+            is_contested: false,
         }
     }
 }

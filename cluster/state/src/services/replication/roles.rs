@@ -176,6 +176,7 @@ impl ClusterState {
             self.change_records(&[id], |record| {
                 record.term = term;
                 record.error = None;
+                record.is_contested = false;
                 record.replica = Some(Replica {
                     yielded: Some(point),
                     ..Replica::default()
@@ -185,6 +186,13 @@ impl ClusterState {
         }
         self.release_trashed_members(name);
         Ok(true)
+    }
+
+    /// Records that the other site has primaries of `volumes` too. A later term shows that the notice is outdated.
+    pub(super) fn contest(&mut self, volumes: &BTreeSet<VolumeId>, term: u64) -> bool {
+        self.change_records(&Vec::from_iter(volumes.iter().copied()), |record| {
+            record.is_contested |= record.replica.is_none() && record.term <= term;
+        })
     }
 
     /// Takes the volumes in the trash out of a demoted group. Restored, such a volume would be a primary among replicas.
@@ -367,5 +375,27 @@ impl Group<'_> {
     pub(super) fn is_half_promoted(&self) -> String {
         let name = self.name();
         format!("only some volumes of {name} are promoted; run `weft replication promote {name} --force`")
+    }
+}
+
+impl Group<'_> {
+    pub(super) fn has_two_primaries(&self) -> String {
+        format!(
+            "both sites have a primary; at the site that is to follow, detach its hosts and run `weft replication demote {}`",
+            self.name()
+        )
+    }
+
+    /// Returns what keeps the group from being copied.
+    #[must_use]
+    pub fn problem(&self) -> Option<String> {
+        let mut records = self
+            .members
+            .iter()
+            .flat_map(|member| &member.services.replication);
+        let is_contested = records.any(|record| record.is_contested);
+        is_contested
+            .then(|| self.has_two_primaries())
+            .or_else(|| self.record.error.clone())
     }
 }

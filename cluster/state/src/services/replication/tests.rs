@@ -543,3 +543,77 @@ fn replication_needs_level_8() {
     });
     assert_eq!(command.level(), Level::PROTECTION);
 }
+
+#[test]
+fn a_site_learns_that_the_other_has_taken_over_without_asking() {
+    let mut sites = replicated();
+    let notice = |sites: &Sites| sites.with_pairing(B, |pairing| pairing.contest());
+    let problem = |sites: &Sites| sites.sites[A].group().problem();
+    assert_eq!(notice(&sites), None);
+    let site = sites.sites[A].map().as_site().unwrap();
+    assert!(
+        sites.sites[B]
+            .group()
+            .primary_at(sites.sites[B].map(), &site)
+            .is_some()
+    );
+    sites.force(B);
+    sites.settle();
+    let delayed = Command::from(notice(&sites).unwrap());
+    assert!(delayed.is_open_to_second_site(&sites.sites[A].ids.iter().copied().collect()));
+    assert!(!delayed.is_open_to_second_site(&BTreeSet::new()));
+    sites.sites[A].cluster.accept(delayed.clone());
+    assert!(problem(&sites).unwrap().starts_with("both sites have a primary"));
+    assert_eq!(notice(&sites), None);
+
+    for site in [A, B] {
+        sites.demote(site);
+        sites.settle();
+        sites.cycle(A);
+    }
+    sites.promote(A).unwrap();
+    sites.settle();
+    sites.sites[A].cluster.accept(delayed);
+    assert_eq!(problem(&sites), None);
+}
+
+#[test]
+fn a_promoted_volume_misses_the_backups_of_its_source() {
+    use crate::services::{BackupCommand, BackupSchedule, BackupScope, Retention};
+    let mut sites = replicated();
+    let stopped =
+        |sites: &Sites, site: usize| sites.sites[site].map().volumes_whose_backups_stopped().count();
+    let set = |sites: &mut Sites, site: usize, schedule| {
+        let scope = BackupScope::Volume(sites.sites[site].ids[0]);
+        let repository = "nas".to_owned();
+        let cluster = &mut sites.sites[site].cluster;
+        cluster.accept(
+            BackupCommand::Set {
+                scope,
+                repository,
+                schedule,
+            }
+            .into(),
+        );
+        cluster.accept(BackupCommand::Track { time: 1 }.into());
+    };
+    let schedule = BackupSchedule {
+        every_seconds: 3600,
+        retention: Retention {
+            keep: 1,
+            ..Retention::default()
+        },
+        verify_every_seconds: 0,
+    };
+    set(&mut sites, A, Some(schedule));
+    sites.demote(A);
+    sites.settle();
+    sites.cycle(B);
+    assert_eq!([A, B].map(|site| stopped(&sites, site)), [0, 0]);
+    sites.promote(B).unwrap();
+    sites.settle();
+    assert_eq!([A, B].map(|site| stopped(&sites, site)), [0, 1]);
+    assert!(sites.sites[B].findings(0).concat().contains("backups_stopped"));
+    set(&mut sites, B, None);
+    assert_eq!(stopped(&sites, B), 0);
+}

@@ -265,4 +265,9 @@ fn a_repository_moves_to_the_next_node_that_has_it() {
         [&snapshot]
     );
     assert!(led.cluster.state.map.repositories.is_empty() && led.check("backup_overdue").is_none());
+    assert_eq!(
+        led.check("backups_stopped"),
+        None,
+        "an administrator has asked for it"
+    );
 }

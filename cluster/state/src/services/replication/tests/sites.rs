@@ -220,7 +220,7 @@ impl Sites {
     pub(super) fn new() -> Self {
         let cluster = |id: u8| {
             let mut cluster = Checked::cluster(3, 1024, geometry(2, 1));
-            cluster.state.map.level = Level::PROTECTION;
+            cluster.state.map.level = Level::MAX;
             cluster.state.map.cluster.as_mut().unwrap().id = ClusterId([id; 16]);
             cluster
         };
