@@ -187,7 +187,7 @@ class WeftDriver(driver.VolumeDriver):
     @_translated()
     def create_volume(self, volume: Volume) -> Json | None:
         if volume.is_migration_target():
-            migration.check(self._api, migration.source_of(volume), keeps_labels=True)
+            migration.check(self._api, migration.source_of(volume), self.configuration.weft_pool)
         wanted = specs.of_new(volume)
         wanted["block_bytes"] = geometry.block_bytes(volume, wanted.get("block_bytes"))
         self._create(volume, wanted)
@@ -196,8 +196,8 @@ class WeftDriver(driver.VolumeDriver):
     @_translated()
     def before_volume_copy(self, context: object, src_vol: Volume, dest_vol: Volume, remote: str | None = None) -> None:
         """Cinder calls this on the source's back end, before it migrates a detached volume to any back end."""
-        is_in_cluster = self._api.find("GET", path("volumes", dest_vol.name)) is not None
-        migration.check(self._api, src_vol, keeps_labels=is_in_cluster)
+        target = self._api.find("GET", path("volumes", dest_vol.name))
+        migration.check(self._api, src_vol, target["pool"] if target else None)
 
     @_translated()
     def update_migrated_volume(

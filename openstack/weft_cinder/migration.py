@@ -18,7 +18,7 @@ def source_of(target: Volume) -> Volume:
     return Volume.get_by_id(context.get_admin_context(), target.migration_status.removeprefix("target:"))
 
 
-def _losses(api: Client, info: Json, keeps_labels: bool) -> Iterator[str]:
+def _losses(api: Client, info: Json, pool: str | None) -> Iterator[str]:
     """Describe each setting that a migration would drop, with the command that removes the setting."""
     name = info["name"]
     selectors = set()
@@ -29,13 +29,18 @@ def _losses(api: Client, info: Json, keeps_labels: bool) -> Iterator[str]:
             yield f"a snapshot schedule (`weft snapshot schedule remove {name} --every {schedule['every_seconds']}s`)"
     # An older Weft has no backup schedules.
     if api.find("GET", "/backup-schedules", {"limit": "1"}) is not None:
-        for schedule in api.items("/backup-schedules"):
+        schedules = list(api.items("/backup-schedules"))
+        continued = {schedule["repository"] for schedule in schedules if pool and schedule["pool"] == pool}
+        for schedule in schedules:
             if schedule["volume"] != name:
                 continue
             selectors.update(schedule.get("selectors", []))
             if not schedule["pool"] and not schedule.get("selectors"):
                 yield f"a backup schedule (`weft backup schedule remove {name} -r {schedule['repository']}`)"
-    if not keeps_labels:
+            elif schedule["pool"] and schedule["repository"] not in continued:
+                removal = f"weft backup schedule remove --pool {schedule['pool']} -r {schedule['repository']}"
+                yield f"its pool's backup schedule, unless the new pool gets one too (`{removal}`)"
+    if pool is None:
         for selector in sorted(selectors):
             yield f"the schedules of the selector {selector} (`weft volume set {name} --unlabel KEY`)"
     if replication := info.get("replication"):
@@ -44,10 +49,13 @@ def _losses(api: Client, info: Json, keeps_labels: bool) -> Iterator[str]:
         yield f"a pin to node {node} (`weft volume set {name} --unpin`)"
 
 
-def check(api: Client, source: Volume, keeps_labels: bool) -> None:
-    """Raise VolumeMigrationFailed if `source` is a volume of this cluster, and would lose a setting."""
+def check(api: Client, source: Volume, pool: str | None) -> None:
+    """Raise VolumeMigrationFailed if `source` is a volume of this cluster, and would lose a setting.
+
+    `pool` is the pool of the new volume, or None if that volume is outside this cluster.
+    """
     info = api.find("GET", path("volumes", source.name))
-    if info is not None and (losses := list(_losses(api, info, keeps_labels))):
+    if info is not None and (losses := list(_losses(api, info, pool))):
         raise exception.VolumeMigrationFailed(
             reason=f"a migration of volume {source.name} would drop {', '.join(losses)}. To change only the erasure "
             f"code, have an administrator run `weft volume set {source.name} --ec K+M`, and retype again. Otherwise "

@@ -18,7 +18,7 @@ from cinder import context, exception, objects
 from cinder.volume import configuration, volume_types
 from conftest import wait_until
 from os_brick.initiator.connectors import nvmeof
-from weft_cinder import client
+from weft_cinder import client, migration
 from weft_cinder.client import Json
 from weft_cinder.driver import WeftDriver
 
@@ -375,3 +375,17 @@ class TestDriver(test.TestCase):
         posts.clear()
         assert not self.retype(driver, plain, ec="2+1")
         assert (posts, self.info(plain)["ec"]) == ([], "1+2")
+
+
+def test_a_migration_does_not_leave_the_backups_of_its_pool():
+    source, api = mock.Mock(), mock.Mock()
+    source.name = "v"
+    api.find.return_value = {"name": "v"}
+    rows = [(None, "gold", "nas"), ("v", "gold", "nas"), (None, "silver", "nas"), (None, "bronze", "tape")]
+    schedules = [dict(zip(("volume", "pool", "repository"), row, strict=True)) for row in rows]
+    api.items.side_effect = lambda target: schedules if target == "/backup-schedules" else []
+    for pool in ("gold", "silver"):
+        migration.check(api, source, pool)
+    for pool in ("bronze", "plain", None):
+        with pytest.raises(exception.VolumeMigrationFailed, match="schedule remove --pool gold -r nas"):
+            migration.check(api, source, pool)
