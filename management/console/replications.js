@@ -1,7 +1,7 @@
 // Replication to and from another site.
 
 import { call, list, path } from "./api.js";
-import { ask, confirmLoss, edit, field, input } from "./dialogs.js";
+import { ask, checkbox, confirmLoss, edit, field, input } from "./dialogs.js";
 import { badge, button, heading, joined, paragraph, present, prose, span } from "./dom.js";
 import { bytes, duration, interval, orNone, parseInterval, parseSize, time } from "./format.js";
 import { shortLink } from "./links.js";
@@ -57,8 +57,9 @@ function force({ name, recovery_point, damage }) {
     "Later writes of the other site are missing here, and nothing stops its hosts.",
     ...prose(damage ? ` Warning: ${damage}.` : ""),
   );
-  confirmLoss(`Promote ${name} by force`, [warning], name, "Promote", () =>
-    call("POST", path`/replications/${name}/promote`, { force: true, point: recovery_point?.name }));
+  const both = checkbox("both", "Promote even if the other site replies and still has the primaries");
+  confirmLoss(`Promote ${name} by force`, [warning, both], name, "Promote", (value) =>
+    call("POST", path`/replications/${name}/promote`, { force: true, point: recovery_point?.name, two_primaries: Boolean(value("both")) }));
 }
 
 /** @param {Replication} replication */

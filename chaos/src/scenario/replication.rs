@@ -204,9 +204,9 @@ impl Run {
 
     fn force(&mut self, known: usize) -> anyhow::Result<String> {
         self.sites.restore_power_of_replica()?;
-        let promoted = self
-            .sites
-            .at_replica(&format!("replication promote {GROUP} --force --yes"))?;
+        let promoted = self.sites.at_replica(&format!(
+            "replication promote {GROUP} --force --two-primaries --yes"
+        ))?;
         let point = promoted["recovery_point"]["name"]
             .as_str()
             .context("a promotion has a point")?;

@@ -7,6 +7,7 @@ use object_store::path::Path;
 use serde::{Deserialize, Serialize};
 use weft_proto::band::Geometry;
 use weft_proto::compression::Compression;
+use weft_proto::id::PoolId;
 use weft_state::labels::Labels;
 use weft_state::services::BackupRules;
 use weft_state::settings::{ExtraOptions, VolumeOptions};
@@ -66,6 +67,9 @@ pub struct Description {
     pub block_bytes: u32,
     /// The volume's erasure code.
     pub geometry: Geometry,
+    /// The volume's pool, in the cluster of [`Manifest::origin`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<PoolId>,
     /// Whether the volume was encrypted.
     pub encrypted: bool,
     /// The volume's compression.
@@ -82,7 +86,7 @@ pub struct Description {
 }
 
 impl Description {
-    /// Returns the settings that the volume had. A backup does not record the pool.
+    /// Returns the settings that the volume had. The pool is left out, because it belongs to one cluster.
     #[doc(hidden)]
     #[must_use]
     pub fn options(&self) -> VolumeOptions {

@@ -59,6 +59,7 @@ impl Volume {
             size_bytes: CHUNKS * CHUNK_BYTES,
             block_bytes: 4096,
             geometry: Geometry { k: 2, m: 1 },
+            pool: None,
             encrypted: false,
             compression: Default::default(),
             filters: Default::default(),

@@ -33,6 +33,7 @@ mod clone;
 mod cluster;
 mod compression;
 mod contents;
+mod copies;
 mod credential_store;
 mod credentials;
 mod dedup;
@@ -102,6 +103,8 @@ pub use clone::FlattenProgress;
 pub use cluster::{ClusterStatus, PoolStatus, PoolTiers};
 pub use compression::ChangedCompression;
 pub use contents::{ByteRange, CHUNK_BYTES, Contents};
+#[doc(hidden)]
+pub use copies::Original;
 pub use credential_store::CredentialStore;
 pub use credentials::{CredentialInfo, RoleSpec, TokenInfo};
 pub use dedup::{DedupEstimate, DedupState, DedupStatus};
@@ -109,7 +112,6 @@ pub use doctor::{Diagnosis, DoctorOptions, Finding, Verdict};
 pub use drain::{DrainProgress, Target};
 pub use drive::{AddedDrive, DriveDetails, DriveFlag, DriveSource, DriveSpec, DriveStatus, DriveSummary};
 pub use erase::{Erasure, RemovedDrive};
-#[doc(hidden)]
 pub use error::Limit;
 pub use error::{Error, ErrorKind, Result};
 pub use events::{EventPage, EventQuery};
@@ -134,8 +136,8 @@ pub use qos::{ChangedQos, QosChange};
 pub use rebuild::RebuildStatus;
 pub use reencode::{ChangedGeometry, ReencodeProgress};
 pub use replication::{
-    Drill, EndedReplication, RecoveryPoint, ReplicationChange, ReplicationInfo, ReplicationSpec,
-    ReplicationState,
+    Drill, EndedReplication, ForcedPromotion, RecoveryPoint, ReplicationChange, ReplicationInfo,
+    ReplicationSpec, ReplicationState,
 };
 pub use salvage::{PendingSalvage, SalvageReport};
 pub use scrape::{ScrapeAuthority, ScrapeTargets};

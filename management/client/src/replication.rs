@@ -14,10 +14,10 @@ use weft_state::services::replication::{Group, NewReplica, PlanChange, Replicati
 use weft_state::settings::Derivation;
 use weft_state::{ClusterMap, Feature};
 
-pub use failover::{Drill, EndedReplication};
+pub use failover::{Drill, EndedReplication, ForcedPromotion};
 pub use info::{RecoveryPoint, ReplicationInfo, ReplicationState};
 
-use crate::{Client, Error, Result, VolumeOptions, VolumeSpec, validate};
+use crate::{Client, Error, Original, Result, VolumeOptions, VolumeSpec, validate};
 
 /// A new group of replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub struct ReplicationSpec {
 }
 
 impl ReplicationSpec {
-    /// Returns a group of replicas in the default pool, without a limit on bandwidth.
+    /// Returns a group of replicas without a limit on bandwidth.
     #[must_use]
     pub fn new(volumes: Vec<String>, peer: impl Into<String>, every: Duration) -> Self {
         Self {
@@ -71,15 +71,36 @@ impl ReplicationSpec {
         Ok(names)
     }
 
-    fn replica_of(&self, source: &Volume, name: &str) -> VolumeSpec {
+    fn replica_of(&self, source: &Volume, name: &str, map: &ClusterMap) -> Result<VolumeSpec> {
         let mut options = VolumeOptions::of(&ClusterMap::default(), source).inherited(Derivation::Restore);
         let mut chosen = VolumeOptions::default();
         chosen.pool.clone_from(&self.options.pool);
         chosen.geometry = self.options.geometry;
         chosen.no_redundancy = self.options.no_redundancy;
         chosen.compression = self.options.compression;
-        options.overlay(&chosen);
-        VolumeSpec::with_options(name, options)
+        let original = Original {
+            name: &format!("the peer's volume {}", source.name),
+            pool: None,
+            geometry: source.next_placement().geometry,
+        };
+        options.overlay(&original.place_copy(map, &chosen)?);
+        Ok(VolumeSpec::with_options(name, options))
+    }
+
+    /// Checks that a replica from an interrupted attempt has the settings that are asked for now.
+    fn check_resumed(&self, map: &ClusterMap, group: &str, replica: &Volume) -> Result<()> {
+        let (wanted, own) = (&self.options, VolumeOptions::of(map, replica));
+        let is_same = (wanted.pool.is_none() || wanted.pool == own.pool)
+            && (wanted.geometry.is_none() || wanted.geometry == own.geometry)
+            && (wanted.compression.is_none() || wanted.compression == own.compression);
+        if is_same {
+            return Ok(());
+        }
+        Err(Error::refused(format!(
+            "an interrupted command has created replica {} with another pool, erasure code or compression",
+            replica.name
+        ))
+        .with_hint(format!("run `weft replication delete {group}` first")))
     }
 }
 
@@ -138,17 +159,17 @@ impl Client {
         let mut replicas = Vec::new();
         for (source, replica) in &names {
             let source = source_named(&site, source)?;
-            let is_added = map.replication_group(name).is_some_and(|group| {
-                let is_same =
-                    |member: &&Volume| member.name == *replica && member.lineage() == source.lineage();
-                group.plan().peer.is_none()
-                    && group.recovery_point().is_none()
-                    && group.members.iter().any(is_same)
-            });
-            if !is_added {
+            let unstarted = map
+                .replication_group(name)
+                .filter(|group| group.plan().peer.is_none() && group.recovery_point().is_none());
+            let mut members = unstarted.into_iter().flat_map(|group| group.members);
+            if let Some(added) = members.find(|own| own.name == *replica && own.lineage() == source.lineage())
+            {
+                spec.check_resumed(&map, name, added)?;
+            } else {
                 source.check_allows(Operation::Use)?;
                 map.check_source(&site, source).map_err(Error::refused)?;
-                replicas.push((source, spec.replica_of(source, replica)));
+                replicas.push((source, spec.replica_of(source, replica, &map)?));
             }
         }
         let mut added = Vec::new();

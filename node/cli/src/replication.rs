@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use weft_client::{
-    EndedReplication, RecoveryPoint, ReplicationChange, ReplicationInfo, ReplicationSpec, ReplicationState,
-    format_bytes, format_duration, format_names,
+    EndedReplication, ForcedPromotion, RecoveryPoint, ReplicationChange, ReplicationInfo, ReplicationSpec,
+    ReplicationState, format_bytes, format_duration, format_names,
 };
 use weft_proto::band::Geometry;
 use weft_proto::compression::Compression;
@@ -36,10 +36,10 @@ pub(crate) struct CreateArgs {
     /// Limit on the group's data on the link, such as 50MiB/s.
     #[arg(long, value_name = "RATE", value_parser = parse_rate_limit)]
     max_bandwidth: Option<u64>,
-    /// The replicas' pool. Default: `default`.
+    /// The replicas' pool. Needed if the cluster has several pools.
     #[arg(long)]
     pool: Option<String>,
-    /// The replicas' erasure code, such as 4+2. Default: the pool's.
+    /// The replicas' erasure code, such as 4+2. Default: the pool's, or the source's if that has more parity.
     #[arg(long, value_name = "K+M", value_parser = parse_volume_geometry)]
     ec: Option<Geometry>,
     /// Allow --ec K+0: the loss of any one of a replica's drives destroys the replica.
@@ -115,10 +115,13 @@ pub(crate) enum ReplicationCommand {
     Promote {
         /// The name of the replication.
         name: String,
-        /// Go to the recovery point without asking the other site, whose later writes are missing here. Nothing stops that
-        /// site's hosts. The command names the point, and asks before changing anything.
+        /// Go to the recovery point, because the other site is lost. Its later writes are missing here, and nothing stops
+        /// its hosts. The command names the point, and asks before changing anything.
         #[arg(long)]
         force: bool,
+        /// Promote even if the other site replies and still has the primaries.
+        #[arg(long, requires = "force")]
+        two_primaries: bool,
         /// Do not ask.
         #[arg(long, requires = "force")]
         yes: bool,
@@ -191,7 +194,12 @@ impl Session {
             ReplicationCommand::Promote {
                 name, force: false, ..
             } => client.promote_replication(&name, None).await?,
-            ReplicationCommand::Promote { name, yes, .. } => self.promote_by_force(&name, yes).await?,
+            ReplicationCommand::Promote {
+                name,
+                yes,
+                two_primaries,
+                ..
+            } => self.promote_by_force(&name, two_primaries, yes).await?,
             ReplicationCommand::Delete { name, volume, force } => {
                 output.one(
                     &client.delete_replication(&name, &volume, force).await?,
@@ -277,11 +285,22 @@ impl Session {
         }
     }
 
-    async fn promote_by_force(&self, name: &str, is_confirmed: bool) -> Result<ReplicationInfo> {
+    async fn promote_by_force(
+        &self,
+        name: &str,
+        allows_two_primaries: bool,
+        is_confirmed: bool,
+    ) -> Result<ReplicationInfo> {
+        let to = |point| {
+            Some(ForcedPromotion {
+                point,
+                allows_two_primaries,
+            })
+        };
         let info = self.client.replication(name).await?;
         let Some(point) = info.recovery_point.as_ref().filter(|_| info.role != "primary") else {
             // The client explains a missing point, and accepts a primary.
-            return Ok(self.client.promote_replication(name, Some("")).await?);
+            return Ok(self.client.promote_replication(name, to("")).await?);
         };
         let is_dated_ahead = info.lag_seconds.is_none();
         let age = self.client.cluster_time().await?.saturating_sub(point.taken_at);
@@ -309,7 +328,7 @@ impl Session {
                 return Err(refused("that is not the replication's name"));
             }
         }
-        Ok(self.client.promote_replication(name, Some(&point.name)).await?)
+        Ok(self.client.promote_replication(name, to(&point.name)).await?)
     }
 }
 

@@ -344,6 +344,7 @@ fn a_read_that_meets_lost_data_shows_in_health_and_stops_a_planned_promotion() {
         .unwrap();
     run(south, "volume delete v-drill");
 
+    expect_refusal(south, "replication promote v --force --yes", 4, "--two-primaries");
     run(north, "replication demote v");
     expect_refusal(south, "replication promote v", 4, "may have lost data");
     assert!(run(south, "replication status v")["damage"].is_string());
@@ -439,4 +440,21 @@ fn a_second_sites_credential_reads_the_points_of_its_volumes_and_nothing_else() 
             );
         }
     });
+}
+
+#[test]
+fn a_site_without_a_peer_learns_of_a_forced_promotion() {
+    let directory = folder();
+    let [north, south] = &sites(directory.path(), false);
+    run(north, "volume create v --size 8MiB");
+    run(south, "replication create v --peer north --every 1d --wait");
+    run(south, "replication promote v --force --two-primaries --yes");
+    north
+        .wait_until("north sees two primaries", |north| {
+            has_check(north, "replication_failing")
+        })
+        .unwrap();
+    run(north, "replication demote v");
+    let problem = run(north, "replication status v")["problem"].to_string();
+    assert!(!problem.contains("both sites"), "{problem}");
 }

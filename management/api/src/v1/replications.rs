@@ -175,11 +175,14 @@ struct NewDrill {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Promotion {
-    /// Do not ask the other site. Its writes after the recovery point are missing here, and nothing stops its hosts.
+    /// The other site is lost. Its writes after the recovery point are missing here, and nothing stops its hosts.
     #[serde(default)]
     force: bool,
     /// The name of the recovery point, which `force` requires as a confirmation.
     point: Option<Name>,
+    /// With `force`, promote even if the other site replies and still has the primaries.
+    #[serde(default)]
+    two_primaries: bool,
 }
 
 async fn create(call: Call, new: NewReplication) -> Result<Created<ReplicationInfo>> {
@@ -225,10 +228,13 @@ async fn promote(call: Call, given: Promotion) -> Result<Json<ReplicationInfo>> 
             "give both `force` and `point`, which is the name of the replication's `recovery_point`, or neither",
         ));
     }
-    let point = given.point.as_ref().map(|point| point.0.as_str());
+    let forced = given.point.as_ref().map(|point| weft_client::ForcedPromotion {
+        point: &point.0,
+        allows_two_primaries: given.two_primaries,
+    });
     Ok(Json(
         call.client()
-            .promote_replication(&call["replication"], point)
+            .promote_replication(&call["replication"], forced)
             .await?,
     ))
 }

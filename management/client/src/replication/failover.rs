@@ -1,6 +1,7 @@
 //! Changes of a group's role: demotion, promotion, drills, and the end of a replication.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -12,6 +13,18 @@ use weft_state::services::replication::{Group, PointId, ReplicationCommand};
 
 use super::{RecoveryPoint, ReplicationInfo, group_named};
 use crate::{Client, Error, Result, format_bytes, unix_now, validate};
+
+/// How long a forced promotion waits for the other site, which is probably lost. Guessed.
+const PEER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A promotion that does without the other site's last writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ForcedPromotion<'a> {
+    /// The name of the group's recovery point, as a confirmation.
+    pub point: &'a str,
+    /// Whether to promote even if the other site replies and has primaries.
+    pub allows_two_primaries: bool,
+}
 
 /// The clones of a drill.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
@@ -120,12 +133,17 @@ impl Client {
 
     /// Makes a group's replicas the primaries, and waits until hosts can be attached.
     ///
-    /// Without `forced_to` the other site must be demoted, and the call first copies that site's last writes. Otherwise the
-    /// call does not ask the other site, and `forced_to` must name the group's recovery point.
+    /// Without `forced` the other site must be demoted, and the call first copies that site's last writes.
     ///
     /// # Errors
-    /// `Refused` if the promotion needs force, if `forced_to` is another point, or at the timeout.
-    pub async fn promote_replication(&self, name: &str, forced_to: Option<&str>) -> Result<ReplicationInfo> {
+    /// `Refused` if the promotion needs force, if `forced` names another point, if the other site replies and has
+    /// primaries, or at the timeout.
+    pub async fn promote_replication(
+        &self,
+        name: &str,
+        forced: Option<ForcedPromotion<'_>>,
+    ) -> Result<ReplicationInfo> {
+        let forced_to = forced.map(|forced| forced.point);
         let mut map = self.settled_map(name).await?;
         if !group_named(&map, name)?.is_primary() {
             let mut wanted = None;
@@ -137,6 +155,8 @@ impl Client {
                         .await?,
                 );
                 map = self.settled_map(name).await?;
+            } else if forced.is_some_and(|forced| !forced.allows_two_primaries) {
+                self.check_no_live_primary(&map, name).await?;
             }
             let group = group_named(&map, name)?;
             let (id, point) = recovery_point(&group)?;
@@ -161,6 +181,27 @@ impl Client {
             )));
         }
         self.replication(name).await
+    }
+
+    /// Refuses if the other site replies and has primaries of the group. A site that does not reply counts as lost.
+    async fn check_no_live_primary(&self, map: &ClusterMap, name: &str) -> Result<()> {
+        let group = group_named(map, name)?;
+        let Some(peer) = &group.plan().peer else {
+            return Ok(());
+        };
+        let Ok(Ok(site)) = tokio::time::timeout(PEER_TIMEOUT, self.peer_site(map, peer)).await else {
+            return Ok(());
+        };
+        let Some(theirs) = group.primary_at(map, &site) else {
+            return Ok(());
+        };
+        Err(Error::refused(format!(
+            "{peer} replies and has the primary of {name}, so hosts could write at both sites"
+        ))
+        .with_hint(format!(
+            "run `weft replication demote {theirs}` there, and promote without --force, which loses nothing; if that site \
+             cannot be demoted, add --two-primaries"
+        )))
     }
 
     /// Checks that the other site is demoted, waits until its final point has arrived, and returns that point.

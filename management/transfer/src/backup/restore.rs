@@ -6,10 +6,10 @@ use std::ops::Range;
 use serde::Serialize;
 use weft_backup::{BackupName, Description, Entry, Manifest, Repository, Sink};
 use weft_client::{
-    ByteRange, Client, Error, Reference, Result, UnfinishedVolume, VolumeOptions, VolumeSpec, format_bytes,
-    validate,
+    ByteRange, Client, Error, Original, Reference, Result, UnfinishedVolume, VolumeOptions, VolumeSpec,
+    format_bytes, validate,
 };
-use weft_state::map::Volume;
+use weft_proto::id::PoolId;
 use weft_state::settings::Derivation;
 use weft_state::{ClusterMap, Feature};
 
@@ -151,30 +151,19 @@ fn inherited(
     options
 }
 
-/// Describes what the original of `restored` had and `restored` lacks, although the user has not `chosen` that.
-fn lost_protection(
-    map: &ClusterMap,
-    restored: &Volume,
-    manifest: &Manifest,
-    chosen: &VolumeOptions,
-) -> Vec<String> {
-    let name = &restored.name;
-    let original = manifest.description.geometry;
-    let mut lost = Vec::new();
-    if chosen.geometry.is_none() && restored.geometry.m < original.m {
-        lost.push(format!(
-            "volume {name} has its pool's erasure code {}, and the original had {original}; change that with `weft volume \
-             set {name} --ec {original}`",
-            restored.geometry
-        ));
-    }
-    if manifest.is_scheduled() && map.backup_schedules(restored).is_empty() {
-        lost.push(format!(
-            "the original had scheduled backups, and no schedule covers volume {name}; add one with `weft backup schedule \
-             set {name}`"
-        ));
-    }
-    lost
+/// Returns the pool of this cluster in which the original of a backup is, or else was.
+fn original_pool(map: &ClusterMap, manifest: &Manifest) -> Option<PoolId> {
+    let backup = &manifest.description;
+    let mut volumes = map.existing_volumes();
+    let present = volumes.find(|volume| volume.uuid == backup.volume_uuid);
+    let own_cluster = map.cluster.as_ref()?.id.to_string();
+    let is_own = manifest
+        .origin
+        .as_ref()
+        .is_some_and(|origin| origin.cluster_id == own_cluster);
+    present
+        .map(|volume| volume.next_placement().pool)
+        .or(backup.pool.filter(|_| is_own))
 }
 
 impl Backups {
@@ -267,7 +256,12 @@ impl Backups {
                 filter.name
             ));
         }
-        spec.apply(options);
+        let original = Original {
+            name: &format!("backup {}", backup.name),
+            pool: original_pool(&map, &manifest),
+            geometry: backup.geometry,
+        };
+        spec.apply(&original.place_copy(&map, options)?);
         if spec.size_bytes < backup.size_bytes {
             return refused(format!(
                 "--size is less than the backup's {}",
@@ -314,10 +308,13 @@ impl Backups {
         }
         if let Ok(map) = client.map().await
             && let Some(restored) = map.volume_named(name)
+            && manifest.is_scheduled()
+            && map.backup_schedules(restored).is_empty()
         {
-            for difference in lost_protection(&map, restored, &manifest, options) {
-                observer.note(&difference);
-            }
+            observer.note(&format!(
+                "the original had scheduled backups, and no schedule covers volume {name}; add one with `weft backup \
+                 schedule set {name}`"
+            ));
         }
         Ok(Restored {
             volume: name.to_owned(),
