@@ -119,12 +119,17 @@ fn an_image_that_another_process_has_open_is_not_overwritten_by_force() {
 }
 
 /// A loop device, which is detached at the drop.
-struct Loop(PathBuf);
+pub(crate) struct Loop(pub(crate) PathBuf);
 
 impl Loop {
     fn of(file: &Path) -> Self {
+        Self::with(file, &[])
+    }
+
+    pub(crate) fn with(file: &Path, options: &[&str]) -> Self {
         let attached = Command::new("losetup")
             .args(["--find", "--show"])
+            .args(options)
             .arg(file)
             .output()
             .unwrap();

@@ -57,6 +57,7 @@ mod releases;
 mod replaced;
 mod replication;
 mod resize;
+mod safe_data;
 mod safe_defaults;
 mod salvage;
 mod security;
