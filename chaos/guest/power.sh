@@ -68,8 +68,13 @@ case $BOOT in
   is_mounted /srv/listed
   wait_for weft volume mount plain /srv/plain
   sha256sum -c /root/sums
+  step "nothing is written to the directory while the volume is away"
+  systemctl stop weft-mount-kept
+  if touch "$kept/misplaced"; then false; fi
+  systemctl start weft-mount-kept
   if weft volume unmount kept /srv/other; then false; fi
   weft volume unmount kept "$kept"
+  rmdir "$kept"
   if is_mounted "$kept" || systemctl cat weft-mount-kept.service || weft host list | grep kept; then false; fi
   [ -z "$(ls /etc/weft/mounts)" ]
   weft volume unmap raw
