@@ -77,7 +77,7 @@ def replace_copies():
         return {"id": image_id, "status": "active", "size": 0, "properties": {"block_device_mapping": [mapping]}}
 
     manager.VolumeManager._connect_device = connect
-    volume_utils.brick_get_connector_properties = lambda *_: {"nqn": "nqn.2026-01.test:cinder"}
+    volume_utils.brick_get_connector_properties = lambda *_: {"nqn": "nqn.2026-01.test:cinder", "ip": "127.0.0.1"}
     volume_utils.brick_attach_volume_encryptor = volume_utils.brick_detach_volume_encryptor = lambda *_: None
     volume_utils.copy_volume = lambda source, target, *_, sparse: record("copy", target=target, sparse=sparse)
     glance.GlanceImageService.show = show_image
