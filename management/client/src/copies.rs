@@ -10,11 +10,11 @@ use crate::{Error, Result, VolumeOptions, format_names};
 /// What is known of the volume that is copied.
 #[derive(Clone, Copy, Debug)]
 pub struct Original<'a> {
-    /// What messages call it.
+    /// How messages name the original.
     pub name: &'a str,
-    /// Its pool, if that is a pool of this cluster.
+    /// The original's pool, if that is a pool of this cluster.
     pub pool: Option<PoolId>,
-    /// Its erasure code.
+    /// The original's erasure code.
     pub geometry: Geometry,
 }
 

@@ -103,7 +103,6 @@ pub use clone::FlattenProgress;
 pub use cluster::{ClusterStatus, PoolStatus, PoolTiers};
 pub use compression::ChangedCompression;
 pub use contents::{ByteRange, CHUNK_BYTES, Contents};
-#[doc(hidden)]
 pub use copies::Original;
 pub use credential_store::CredentialStore;
 pub use credentials::{CredentialInfo, RoleSpec, TokenInfo};
@@ -112,6 +111,7 @@ pub use doctor::{Diagnosis, DoctorOptions, Finding, Verdict};
 pub use drain::{DrainProgress, Target};
 pub use drive::{AddedDrive, DriveDetails, DriveFlag, DriveSource, DriveSpec, DriveStatus, DriveSummary};
 pub use erase::{Erasure, RemovedDrive};
+#[doc(hidden)]
 pub use error::Limit;
 pub use error::{Error, ErrorKind, Result};
 pub use events::{EventPage, EventQuery};

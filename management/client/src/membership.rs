@@ -124,7 +124,7 @@ impl Client {
         let own = map.cluster.map(|cluster| u32::from(cluster.settings.voters));
         match spec.voters.zip(own).filter(|(wanted, own)| wanted != own) {
             Some((wanted, own)) => Err(Error::refused(format!(
-                "cluster {name} exists, and aims for {own} voters"
+                "cluster {name} exists, and its number of voters is {own}"
             ))
             .with_hint(format!("change that with `weft cluster set --voters {wanted}`"))),
             None => Ok(()),

@@ -89,7 +89,8 @@ impl ReplicationSpec {
 
     /// Checks that a replica from an interrupted attempt has the settings that are asked for now.
     fn check_resumed(&self, map: &ClusterMap, group: &str, replica: &Volume) -> Result<()> {
-        let (wanted, own) = (&self.options, VolumeOptions::of(map, replica));
+        let wanted = &self.options;
+        let own = VolumeOptions::of(map, replica);
         let is_same = (wanted.pool.is_none() || wanted.pool == own.pool)
             && (wanted.geometry.is_none() || wanted.geometry == own.geometry)
             && (wanted.compression.is_none() || wanted.compression == own.compression);

@@ -242,7 +242,7 @@ fn errors_name_fields_and_not_flags() {
     let backup = api.expect(202, "POST repositories/r/backups", json!({ "source": "v" }));
     assert_eq!(finished(&agents, &api, &backup)["state"], "done");
     // The repository's share is not mounted.
-    let (present, away) = (folder.path().join("backups"), folder.path().join("away"));
+    let [present, away] = ["backups", "away"].map(|name| folder.path().join(name));
     std::fs::rename(&present, &away).unwrap();
     let misdirected = api.expect(202, "POST repositories/r/backups", json!({ "source": "v" }));
     names(
