@@ -91,7 +91,7 @@ fn an_encrypted_volume_needs_the_key_on_every_node() {
     agents.form(3).unwrap();
     let create = "volume create v --size 8MiB --ec 2+1 --encrypt";
     for (file, key) in files.iter().zip(["5a", "5a", "c3"]) {
-        write_keys(file, &key.repeat(32));
+        write_keys(file, key.repeat(32));
     }
     expect_refusal(
         &agents,
@@ -99,7 +99,7 @@ fn an_encrypted_volume_needs_the_key_on_every_node() {
         4,
         "n3 cannot encrypt a volume: it lacks cluster key",
     );
-    write_keys(&files[2], &"5a".repeat(32));
+    write_keys(&files[2], "5a".repeat(32));
     run(&agents, create);
 }
 
