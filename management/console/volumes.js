@@ -1,7 +1,7 @@
 // The list of volumes.
 
 import { href, hrefWith, parameter } from "./address.js";
-import { call, createNew, list } from "./api.js";
+import { createNew, list } from "./api.js";
 import { ask, field, input, select } from "./dialogs.js";
 import { badge, button, h, heading, muted } from "./dom.js";
 import { CODECS, NAME_HELP, poolField } from "./fields.js";
