@@ -23,6 +23,8 @@ DRIVE = "768M"
 IMAGE_MIB = 128
 LOADS = {"plain": [], "sealed": ["--encrypt"], "packed": ["--compression", "zstd"]}
 SECRET_FLAGS = {"host": "--dhchap-secret-file", "controller": "--dhchap-ctrl-secret-file", "tls_psk": "--tls-key-file"}
+# The second site has three drives, so its copies may have less parity than their originals.
+STANDBY_CODE = ("--ec", "2+1")
 # The volumes of this small cluster are larger than its pool.
 CAPACITY = {"pool_overcommitted", "outage_capacity", "rebuild_room_used"}
 
@@ -194,7 +196,7 @@ class Story:
         self.healths[self.standby] = Health(self.standby)
         self.restart_each_server(may=CAPACITY)
         self.site.admit(self.standby, "db")
-        self.standby.weft("replication", "create", "db", "--peer", "prod", "--every", "1m", "--wait")
+        self.standby.weft("replication", "create", "db", "--peer", "prod", "--every", "1m", "--wait", *STANDBY_CODE)
         self.standby.admit(self.site, "db")
         self.weft("replication", "set", "db", "--peer", "standby")
         self.healths[self.standby].expect()
@@ -310,6 +312,8 @@ class Story:
             source.weft("replication", "demote", "db")
             target.weft("replication", "promote", "db")
             self.start_database(target)
+            # Only the first site has a schedule.
+            assert ("backups_stopped" in self.healths[target].findings()) == (target is self.standby)
             self.check_hosts()
             source.weft("replication", "sync", "db", "--wait")
             assert source.weft("replication", "status", "db")["diverged"] == []
@@ -368,9 +372,9 @@ class Story:
         self.wait_for_backups()
         self.weft("backup", "verify", *self.repository)
         other = self.standby
-        other.weft("backup", "restore", "db", "db-restored", *self.repository)
+        other.weft("backup", "restore", "db", "db-restored", *self.repository, *STANDBY_CODE)
         for name in ("image1", *LOADS):
-            other.weft("backup", "restore", name, name, *self.repository)
+            other.weft("backup", "restore", name, name, *self.repository, *STANDBY_CODE)
         self.check_images(other, ["image1"])
         for name, load in self.loads.items():
             copy = Mount(other, name)
