@@ -13,11 +13,13 @@ use weft_buffer::{AlignedBuf, Bytes};
 use weft_proto::band::{BandPurpose, ChunkSize};
 use weft_proto::compression::Compression;
 use weft_proto::id::{PoolId, VolumeId};
-use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
+use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange, MIB};
 use weft_state::capacity::PoolCapacity;
 use weft_state::command::NewVolume;
 use weft_state::propose::{BandRequest, propose_bands};
 use weft_state::scan_sets::ScanSetCommand;
+use weft_state::services::ServiceCommand;
+use weft_state::settings::ExtraOptions;
 use weft_state::{Command, Refusal, Reply};
 use weft_volume::engine::Engine;
 
@@ -49,7 +51,9 @@ struct Filling {
 
 /// Runs the check on a whole cluster. It leaves as much data as fits after the worst tolerated failures.
 pub(super) fn run(cluster: &Rc<Cluster>, host: &Rc<Host>) -> Result<(), String> {
-    let volumes = (0..cluster.draw(3, 4) as u16).map(|number| create(cluster, number));
+    let last = cluster.draw(2, 3) as u16;
+    let volumes =
+        (0..=last).map(|number| create(cluster, number, if number == last { MIB } else { 1 << 30 }));
     let filling = Filling {
         cluster: Rc::clone(cluster),
         host: Rc::clone(host),
@@ -71,9 +75,9 @@ pub(super) fn run(cluster: &Rc<Cluster>, host: &Rc<Host>) -> Result<(), String> 
     }
 }
 
-fn create(cluster: &Cluster, number: u16) -> Result<Filled, String> {
+fn create(cluster: &Cluster, number: u16, size_bytes: u64) -> Result<Filled, String> {
     let new = NewVolume {
-        size_bytes: 1 << 30,
+        size_bytes,
         compression: Some(Compression::Off),
         ..cluster.describe_volume(240 + number)
     };
@@ -104,10 +108,12 @@ fn blocks(extents: Range<usize>) -> LbaRange {
 impl Filling {
     async fn check(&self) -> Result<(), String> {
         let cluster = &self.cluster;
-        // The last volume stays empty. The first one ages, and is idle while the others need its garbage.
-        let [old, others @ .., _] = &self.volumes[..] else {
+        // The last volume stays empty until the pool is full. The first one ages, and is idle while the others need its
+        // garbage.
+        let [old, others @ .., last] = &self.volumes[..] else {
             unreachable!("there are three volumes or more")
         };
+        let guaranteed_bytes = self.guarantee_a_share(last).await?;
         let free = self.capacity().await.free_bytes;
         let share = free * cluster.draw(30, 70) / 100;
         self.append(old, share).await?;
@@ -123,6 +129,10 @@ impl Filling {
         overwritten?;
         if !grown.is_err_and(|failure| failure.contains("CapacityExceeded")) {
             return Err("new data was not refused in a full pool".to_owned());
+        }
+        if guaranteed_bytes > 0 {
+            self.append(last, guaranteed_bytes - EXTENT_BYTES).await?;
+            self.set_guarantee(last, false);
         }
         if cluster.draw(0, 1) == 0 {
             self.take_every_band(old).await;
@@ -146,6 +156,34 @@ impl Filling {
         try_join_all(self.volumes.iter().map(|volume| self.verify(volume)))
             .await
             .map(drop)
+    }
+
+    /// In half of the runs, gives `volume` up to half of the free space as its guaranteed size. Returns that size, or 0.
+    async fn guarantee_a_share(&self, volume: &Filled) -> Result<u64, String> {
+        let cluster = &self.cluster;
+        let size_bytes = self.capacity().await.free_bytes * cluster.draw(10, 50) / 100 / MIB * MIB;
+        if size_bytes == 0 || cluster.draw(0, 1) == 0 {
+            return Ok(0);
+        }
+        cluster.must(Command::ResizeVolume {
+            volume: volume.id,
+            size_bytes,
+        });
+        match self.set_guarantee(volume, true) {
+            Reply::Applied => Ok(size_bytes),
+            Reply::Refused(Refusal::NeedsLevel { .. }) => Ok(0),
+            reply => Err(format!("{size_bytes} free bytes were not guaranteed: {reply:?}")),
+        }
+    }
+
+    fn set_guarantee(&self, volume: &Filled, is_guaranteed: bool) -> Reply {
+        let mut chosen = ExtraOptions::default();
+        chosen.guarantee = Some(is_guaranteed);
+        let command = ServiceCommand::SetExtraOptions {
+            volume: volume.id,
+            chosen,
+        };
+        self.cluster.raft.apply(&self.cluster, command.into())
     }
 
     async fn capacity(&self) -> PoolCapacity {

@@ -52,6 +52,7 @@ impl Cluster {
                     let allow = Command::AllowHost {
                         volume,
                         host: host.clone(),
+                        shared: None,
                     };
                     Command::Batch(vec![
                         allow,

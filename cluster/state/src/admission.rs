@@ -6,6 +6,7 @@
 
 mod budget;
 mod commands;
+mod guarantees;
 mod ledger;
 mod pressure;
 #[cfg(test)]
@@ -23,6 +24,8 @@ pub(crate) use usage::{UsageSums, usage_counts_every_band};
 pub(crate) const FILL_STATED: u64 = 90;
 /// The share at which a pool is full. The difference covers page maps and the error of the owners' estimates.
 pub(crate) const FILL_ADMITTED: u64 = 92;
+/// The share at which guaranteed volumes are refused too. The difference covers what others write until they learn of a full pool.
+const FILL_GUARANTEED: u64 = 95;
 /// The share at which background copies stop: just above 95 % of the stated capacity.
 pub(crate) const FILL_BY_COPIES: u64 = 86;
 /// Background copies leave the capacity, and the quota, divided by this to hosts.

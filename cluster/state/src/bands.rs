@@ -117,7 +117,8 @@ impl ClusterState {
             return Err(budget.no_space());
         }
         let own_pool = self.map.granting_pool(volume, Tier::Capacity)?.0;
-        let may_add_data = purpose.is_for_hosts() && !own_pool.pressure.admission.is_closed();
+        let pressure = self.map.pressure_on(volume, own_pool).unwrap_or_default();
+        let may_add_data = purpose.is_for_hosts() && !pressure.admission.is_closed();
         let chunks = self.allocate(proposals, size)?;
         let mut granted = Vec::with_capacity(proposals.len());
         for (proposal, columns) in proposals.iter().zip(chunks) {

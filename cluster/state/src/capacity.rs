@@ -37,6 +37,9 @@ pub struct PoolCapacity {
     pub stored_bytes: u64,
     /// Data that hosts can still add.
     pub free_bytes: u64,
+    /// Data for which space is set aside, and that guaranteed volumes have not stored yet.
+    #[serde(default)]
+    pub guaranteed_bytes: u64,
     /// Sum of the volumes' sizes.
     pub provisioned_bytes: u64,
     /// Share of the space that is in use and cannot be reclaimed.
@@ -227,7 +230,13 @@ impl ClusterState {
                 geometry,
             )
         };
-        let room = |live, fill| room_beside(live, fill, inbound_mib);
+        let guaranteed_of = |volume: &Volume| volume.guaranteed_bytes(data_of(volume));
+        let guaranteed_bytes: u64 = self.volumes_of(pool).map(guaranteed_of).sum();
+        let set_aside = map
+            .neighbours_of(pool)
+            .map(|volume| volume.geometry.raw_bytes(guaranteed_of(volume)));
+        let coming_mib = inbound_mib + set_aside.sum::<u64>() / MIB;
+        let room = |live, fill| room_beside(live, fill, coming_mib);
         let empty_bytes = room_beside((0, 1), FILL_STATED, 0);
 
         let mut free_bytes = room(live, FILL_STATED);
@@ -261,12 +270,12 @@ impl ClusterState {
         // A pool with too few domains in service is unavailable, which more space would not change.
         let mut used_percent = percent(empty_bytes.saturating_sub(free_bytes), empty_bytes);
         if pool.quota_bytes > 0 {
-            let left = pool.quota_bytes.saturating_sub(data_bytes);
+            let left = pool.quota_bytes.saturating_sub(data_bytes + guaranteed_bytes);
             free_bytes = free_bytes.min(left);
             for_copies = for_copies.min(left.saturating_sub(pool.quota_bytes / KEPT_FOR_HOSTS_DIVISOR));
-            used_percent = used_percent.max(percent(data_bytes, pool.quota_bytes));
+            used_percent = used_percent.max(percent(data_bytes + guaranteed_bytes, pool.quota_bytes));
         }
-        let total_bytes = data_bytes + free_bytes;
+        let total_bytes = data_bytes + guaranteed_bytes + free_bytes;
         let of_users = self
             .volumes_of(pool)
             .filter(|volume| volume.allows(Operation::Count));
@@ -279,6 +288,7 @@ impl ClusterState {
                 .filter_map(|volume| footprints[&volume.id].stored)
                 .sum(),
             free_bytes,
+            guaranteed_bytes,
             provisioned_bytes: of_users.map(|volume| volume.size_bytes).sum(),
             used_percent,
             full,

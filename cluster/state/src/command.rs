@@ -130,6 +130,9 @@ pub enum Command {
         volume: VolumeId,
         /// The host's NQN.
         host: Nqn,
+        /// Whether the host may join other writers ([`ClusterMap::check_writer`](crate::ClusterMap::check_writer)). Level 9.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        shared: Option<bool>,
     },
     /// Withdraws a host's access to a volume.
     DisallowHost {

@@ -369,7 +369,15 @@ mod tests {
         let mut versions = MapVersions::new(Arc::new(cluster.state.map.clone()));
         for number in 0..400 {
             let host = format!("nqn.host{number}").parse().unwrap();
-            let delta = step(&mut cluster, &versions, Command::AllowHost { volume, host });
+            let delta = step(
+                &mut cluster,
+                &versions,
+                Command::AllowHost {
+                    volume,
+                    host,
+                    shared: None,
+                },
+            );
             assert_eq!(*versions.advance(delta).unwrap(), cluster.state.map);
         }
         let kept: usize = versions.recent.iter().map(|delta| delta.volume_entries()).sum();

@@ -4,6 +4,7 @@ pub mod network;
 mod proof;
 #[cfg(test)]
 mod tests;
+mod writers;
 
 use std::collections::BTreeSet;
 
@@ -18,6 +19,7 @@ use crate::secrets::{Holder, Kind, SecretChange, SecretCommand, SecretSet, Secre
 use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply, invalid};
 pub use network::Network;
 pub use proof::{HostRecord, NETWORKS_MAX, Proof, ProofCommand, Sighting};
+pub use writers::guest_of_node;
 
 /// How the plain host NQN of a Kubernetes node begins.
 pub const CSI_PREFIX: &str = "nqn.2026-11.io.weft:csi:";
@@ -45,6 +47,9 @@ pub enum HostCommand {
         volume: VolumeId,
         host: Nqn,
         secrets: SecretSet,
+        /// As in [`Command::AllowHost`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        shared: Option<bool>,
     },
     /// Adds secrets to an attachment that is allowed. It replaces none.
     SecureAdapter {
@@ -133,10 +138,7 @@ impl ClusterMap {
     /// Whether `host` has no secret, and has a volume with the name and the label that the Cinder driver gives.
     #[must_use]
     pub fn is_of_openstack(&self, host: &Nqn) -> bool {
-        let is_of_cinder = |volume: &Volume| {
-            volume.name.starts_with("volume-") && volume.services.labels.contains_key("project")
-        };
-        !self.has_secrets(host) && self.volumes_of(host).any(is_of_cinder)
+        !self.has_secrets(host) && self.volumes_of(host).any(Volume::is_of_cinder)
     }
 
     /// Returns how an attached host gets a proof, or a new secret, without an interruption, as advice.
@@ -227,7 +229,11 @@ impl ClusterState {
                 volume,
                 host,
                 secrets,
-            } => self.allow_adapter(volume, host, secrets),
+                shared,
+            } => {
+                self.admit_writer(volume, &host, shared)?;
+                self.allow_adapter(volume, host, secrets)
+            }
             HostCommand::SecureAdapter {
                 volume,
                 host,
@@ -247,8 +253,14 @@ impl ClusterState {
         Ok(())
     }
 
-    pub(crate) fn allow_host(&mut self, id: VolumeId, host: Nqn) -> Result<Reply, Refusal> {
+    pub(crate) fn allow_host(
+        &mut self,
+        id: VolumeId,
+        host: Nqn,
+        shared: Option<bool>,
+    ) -> Result<Reply, Refusal> {
         self.check_host(&host)?;
+        self.admit_writer(id, &host, shared)?;
         if self.check_usable(id)?.allowed_hosts.contains(&host) {
             return Ok(Reply::Unchanged);
         }

@@ -292,6 +292,10 @@ features! {
         ExpectedBackups,
         /// A site that has been promoted by force tells the other site.
         ContestedPrimaries,
+        /// A volume has one writer unless it is shared, and the guests of each node have their own name.
+        OneWriter,
+        /// Volumes with guaranteed space.
+        Guarantees,
     }
 }
 
@@ -326,6 +330,9 @@ impl Command {
         // No `_` arm: each new command has to state its level.
         match self {
             Self::Host(HostCommand::Proof(_)) => Feature::HostProofs.level(),
+            Self::AllowHost { shared: Some(_), .. } | Self::Host(HostCommand::AllowAdapter { shared: Some(_), .. }) => {
+                Feature::OneWriter.level()
+            }
             Self::Security(SecurityCommand::SetPrivateMetrics(_)) => Feature::PrivateMetrics.level(),
             Self::Security(SecurityCommand::SetAddresses { .. }) => Feature::CertifiedAddresses.level(),
             Self::Consented(_) | Self::Service(ServiceCommand::Gap(_)) => Feature::Protection.level(),

@@ -309,7 +309,7 @@ impl ClusterState {
                 epoch,
                 unsettled,
             } => self.finish_delete(volume, epoch, unsettled.as_deref()),
-            Command::AllowHost { volume, host } => self.allow_host(volume, host),
+            Command::AllowHost { volume, host, shared } => self.allow_host(volume, host, shared),
             Command::DisallowHost { volume, host } => self.disallow_host(volume, &host),
             Command::SetPresentation { volume, presentation } => self.set_presentation(volume, presentation),
             Command::Present { volume, node } => self.present(volume, node),

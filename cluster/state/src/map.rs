@@ -15,7 +15,7 @@ use weft_proto::id::{
     ClusterId, DriveId, Epoch, HostId, IncarnationId, LayerId, MapVersion, NodeId, PoolId, VolumeId,
 };
 use weft_proto::nqn::Nqn;
-use weft_proto::space::Pressure;
+use weft_proto::space::{Admission, Pressure};
 
 use crate::admission::RebuildRoom;
 use crate::constants::Constants;
@@ -400,6 +400,9 @@ pub struct Pool {
     /// What the pool asks of its volumes' engines as it fills: which writes to admit, and which bands to compact. Level 7.
     #[serde(default, skip_serializing_if = "Pressure::is_none")]
     pub pressure: Pressure,
+    /// Which writes of guaranteed volumes may add data. Level 9.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub guaranteed_admission: Admission,
     /// Most data that the pool's volumes may store, after compression and without parity; 0 for no limit. Level 7.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub quota_bytes: u64,

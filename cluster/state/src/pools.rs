@@ -29,6 +29,7 @@ impl Pool {
             may_exceed_limit: false,
             automatic_geometry: false,
             pressure: Default::default(),
+            guaranteed_admission: Default::default(),
             quota_bytes: 0,
             backup_schedules: Default::default(),
             rebuild_room: Default::default(),

@@ -215,6 +215,9 @@ pub struct DriveObservations {
     /// Each local drive that lies on the same disk as another drive, with that drive.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub on_one_disk: BTreeMap<DriveId, DriveId>,
+    /// The LUNs that cannot be reserved, and for which no operator has allowed that.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub unreserved: BTreeSet<DriveId>,
     /// The bytes written to each local drive per day.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub written_per_day: BTreeMap<DriveId, u64>,

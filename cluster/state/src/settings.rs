@@ -55,6 +55,9 @@ pub struct ExtraOptions {
     /// moved from. Otherwise Weft flattens such a clone. Level 8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub no_flatten: Option<bool>,
+    /// Whether the pool sets the volume's whole size aside, so that other volumes cannot take that space. Level 9.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub guarantee: Option<bool>,
 }
 
 /// How a volume gets its first settings from another volume.
@@ -95,7 +98,7 @@ impl From<String> for InvalidSetting {
 #[doc(hidden)]
 impl ExtraOptions {
     /// The names under which [`Self::set`] takes the settings.
-    pub const PARAMETERS: &[&str] = &["noFlatten"];
+    pub const PARAMETERS: &[&str] = &["noFlatten", "guarantee"];
 
     /// Sets a setting from the text of a parameter, such as one of a StorageClass. `None` if no setting has this name.
     pub fn set(&mut self, parameter: &str, value: &str) -> Option<Result<(), String>> {
@@ -105,6 +108,7 @@ impl ExtraOptions {
         };
         Some(match parameter {
             "noFlatten" => switch().map(|value| self.no_flatten = value),
+            "guarantee" => switch().map(|value| self.guarantee = value),
             _ => return None,
         })
     }
@@ -112,16 +116,26 @@ impl ExtraOptions {
     /// Returns the level that a cluster needs to store these settings.
     #[must_use]
     pub fn level(&self) -> Level {
-        let Self { no_flatten } = self;
-        let features = [no_flatten.map(|_| Feature::Protection)];
+        let Self {
+            no_flatten,
+            guarantee,
+        } = self;
+        let features = [
+            no_flatten.map(|_| Feature::Protection),
+            guarantee.map(|_| Feature::Guarantees),
+        ];
         let levels = features.into_iter().flatten().map(Feature::level);
         levels.max().unwrap_or_default()
     }
 
     /// Overrides the settings that are set in `chosen`.
     pub fn overlay(&mut self, chosen: &Self) {
-        let Self { no_flatten } = *chosen;
+        let Self {
+            no_flatten,
+            guarantee,
+        } = *chosen;
         self.no_flatten = no_flatten.or(self.no_flatten);
+        self.guarantee = guarantee.or(self.guarantee);
     }
 
     /// Returns the settings that a derived volume starts with.
@@ -129,6 +143,8 @@ impl ExtraOptions {
     pub fn inherited(self, how: Derivation) -> Self {
         Self {
             no_flatten: how.pass(self.no_flatten, &[Derivation::Move]),
+            // A restore must not fail for space that its data does not need.
+            guarantee: how.pass(self.guarantee, &[Derivation::Move]),
         }
     }
 
@@ -274,10 +290,12 @@ impl ClusterState {
         id: VolumeId,
         chosen: &ExtraOptions,
     ) -> Result<Reply, Refusal> {
-        let extra = &mut self.volume_mut(id)?.services.extra;
-        let before = extra.clone();
-        extra.overlay(chosen);
-        let has_changed = *extra != before;
+        let volume = self.volume(id)?;
+        let mut changed = volume.clone();
+        changed.services.extra.overlay(chosen);
+        self.check_changed_guarantee(volume, &changed)?;
+        let has_changed = changed != *volume;
+        self.volume_mut(id)?.services.extra = changed.services.extra;
         Ok(self.reply_to_change(has_changed))
     }
 }

@@ -87,7 +87,10 @@ impl Shares {
             chunk_mib: chunk_mib(volume.geometry),
             geometry: volume.geometry,
             was_compressed: volume.services.was_compressed,
-            usage: layout.map(UsageSums::of).unwrap_or_default(),
+            usage: layout
+                .map(UsageSums::of)
+                .unwrap_or_default()
+                .with_guarantee_of(volume),
             served_maps_mib: 0,
             displaced_mib: DriveClass::BY_SPEED.map(|class| displaced(class).unwrap_or(0)),
         };

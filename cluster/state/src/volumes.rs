@@ -116,6 +116,9 @@ impl ClusterState {
         self.map.check_fast_parity(pool, geometry)?;
         self.map.check_zones_for(pool, None, geometry)?;
         self.check_room_for_volume(pool, geometry)?;
+        if new.extra.guarantee == Some(true) {
+            self.check_guarantee(pool, &new.name, geometry, new.size_bytes)?;
+        }
         if let Some(fast) = pool.fast_pool.and_then(|fast| self.map.pools.get(&fast.pool)) {
             self.check_room_for_bands(fast, fast.geometry)?;
         }
@@ -181,6 +184,13 @@ impl ClusterState {
         for geometry in [volume.geometry].into_iter().chain(volume.next_geometry) {
             self.check_size(size_bytes, geometry)?;
         }
+        self.check_changed_guarantee(
+            volume,
+            &Volume {
+                size_bytes,
+                ..volume.clone()
+            },
+        )?;
         let volume = self.volume_mut(id)?;
         if size_bytes < volume.size_bytes {
             return Err(Refusal::WouldShrink {
@@ -317,6 +327,13 @@ impl ClusterState {
             self.check_size(volume.size_bytes, geometry)?;
             self.check_reencoding_fits(volume, geometry)?;
         }
+        self.check_changed_guarantee(
+            volume,
+            &Volume {
+                next_geometry: next,
+                ..volume.clone()
+            },
+        )?;
         if geometry.m > volume.geometry.m {
             self.hasten_pass(id);
         }

@@ -180,7 +180,7 @@ impl Ownership {
                 .map()
                 .pools
                 .get(&found.pool)
-                .and_then(|pool| self.map().pressure(pool))
+                .and_then(|pool| self.map().pressure_on(&found, pool))
             {
                 attempt.set_pressure(pressure);
             }

@@ -55,7 +55,7 @@ pub(super) fn fast_tier(map: &ClusterMap, volume: &Volume) -> Option<FastTier> {
 /// Passes on what the pools of `volume` ask of its engine.
 pub(super) fn follow_pools(map: &ClusterMap, volume: &Volume, engine: &Engine) {
     if let Some((pool, _)) = map.tier(volume, Tier::Capacity) {
-        map.pressure(pool)
+        map.pressure_on(volume, pool)
             .into_iter()
             .for_each(|pressure| engine.set_pressure(pressure));
         engine.set_tight(pool.tight);

@@ -256,7 +256,12 @@ impl ClusterState {
         let chunk_mib = self.map.zoned_chunk_size(pool).map_or(1, ChunkSize::mib);
         let needed_mib = BANDS * u64::from(geometry.n()) * u64::from(chunk_mib);
         let name = &pool.name;
-        if !ledger.has_room(ledger.volumes.usage.live_bytes, FILL_ADMITTED, needed_mib) {
+        let usage = &ledger.volumes.usage;
+        if !ledger.has_room(
+            usage.live_bytes,
+            FILL_ADMITTED,
+            needed_mib + usage.guaranteed_mib(FILL_ADMITTED),
+        ) {
             return Err(Refusal::Conflict(format!(
                 "pool {name} is full: even an empty volume needs {} on its drives; add drives, or delete volumes or \
                  snapshots",

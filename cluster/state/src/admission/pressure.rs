@@ -4,7 +4,7 @@
 use weft_proto::space::{Admission, Pressure, Stall};
 use weft_proto::units::MIB;
 
-use super::{FILL_ADMITTED, FILL_BY_COPIES, KEPT_FOR_HOSTS_DIVISOR, Ledger};
+use super::{FILL_ADMITTED, FILL_BY_COPIES, KEPT_FOR_HOSTS_DIVISOR, Ledger, guarantees};
 use crate::map::Pool;
 use crate::{ClusterMap, ClusterState, Feature};
 
@@ -31,23 +31,24 @@ impl ClusterState {
     pub(crate) fn update_pressure(&mut self) {
         let changed = Vec::from_iter(self.map.pools.values().filter_map(|pool| {
             let next = self.next_pressure(pool);
-            (next != (pool.tight, pool.pressure)).then_some((pool.id, next))
+            (next != (pool.tight, pool.pressure, pool.guaranteed_admission)).then_some((pool.id, next))
         }));
         for (id, next) in changed {
             self.map
                 .pools
                 .entry(id)
-                .and_modify(|pool| (pool.tight, pool.pressure) = next);
+                .and_modify(|pool| (pool.tight, pool.pressure, pool.guaranteed_admission) = next);
             self.map_changed();
             self.update_sums();
         }
     }
 
-    /// Returns [`Pool::tight`] and [`Pool::pressure`].
-    fn next_pressure(&self, pool: &Pool) -> (bool, Pressure) {
+    /// Returns [`Pool::tight`], [`Pool::pressure`] and [`Pool::guaranteed_admission`].
+    fn next_pressure(&self, pool: &Pool) -> (bool, Pressure, Admission) {
         let constants = &self.map.constants;
         let Some(old) = self.map.pressure(pool) else {
-            return (self.pool_space(pool).is_low(pool.tight, constants), pool.pressure);
+            let is_tight = self.pool_space(pool).is_low(pool.tight, constants);
+            return (is_tight, pool.pressure, Admission::Open);
         };
         let ledger = self.ledger(pool);
         let is_below = |mib: u64, was: bool| {
@@ -76,7 +77,7 @@ impl ClusterState {
             is_short,
             stall: old.stall,
         };
-        (is_tight, pressure)
+        (is_tight, pressure, guarantees::admission(&ledger, kept_mib))
     }
 
     fn admission_by_quota(&self, pool: &Pool) -> Admission {
@@ -84,12 +85,13 @@ impl ClusterState {
         // The stored bytes include the page maps.
         let limit = pool.quota_bytes.saturating_add(pool.quota_bytes / 100);
         let for_copies = limit - pool.quota_bytes / KEPT_FOR_HOSTS_DIVISOR;
-        let claimed_bytes = usage.stored_bytes + usage.open_bytes;
+        let counted_bytes = usage.stored_bytes + usage.guaranteed.bytes;
+        let claimed_bytes = counted_bytes + usage.thin_open_bytes();
         if limit == 0 || claimed_bytes < for_copies {
             Admission::Open
         } else if claimed_bytes >= limit {
-            closed(usage.growing)
-        } else if usage.stored_bytes < for_copies {
+            closed(usage.thin_growing())
+        } else if counted_bytes < for_copies {
             Admission::NearLimit
         } else {
             Admission::HostsOnly
@@ -97,7 +99,7 @@ impl ClusterState {
     }
 }
 
-fn closed(growing_volumes: u64) -> Admission {
+pub(super) fn closed(growing_volumes: u64) -> Admission {
     if growing_volumes > 0 {
         Admission::Counting
     } else {
@@ -107,12 +109,13 @@ fn closed(growing_volumes: u64) -> Admission {
 
 fn admission_by_space(ledger: &Ledger, kept_mib: u64) -> Admission {
     let usage = &ledger.volumes.usage;
-    let claimed_bytes = usage.live_bytes + usage.open_bytes;
-    if ledger.has_room(claimed_bytes, FILL_BY_COPIES, kept_mib) {
+    let claimed_bytes = usage.live_bytes + usage.thin_open_bytes();
+    let has_room = |bytes, fill| ledger.has_room(bytes, fill, kept_mib + usage.guaranteed_mib(fill));
+    if has_room(claimed_bytes, FILL_BY_COPIES) {
         Admission::Open
-    } else if !ledger.has_room(claimed_bytes, FILL_ADMITTED, kept_mib) {
-        closed(usage.growing)
-    } else if ledger.has_room(usage.live_bytes, FILL_BY_COPIES, kept_mib) {
+    } else if !has_room(claimed_bytes, FILL_ADMITTED) {
+        closed(usage.thin_growing())
+    } else if has_room(usage.live_bytes, FILL_BY_COPIES) {
         Admission::NearLimit
     } else {
         Admission::HostsOnly

@@ -11,6 +11,8 @@ use crate::command::{NewDrive, NewPool, NewVolume};
 use crate::map::{DomainLevel, DriveClass, DriveHome};
 use crate::propose::{BandRequest, propose_bands};
 use crate::report::Reports;
+use crate::services::{NewSnapshot, ServiceCommand};
+use crate::settings::ExtraOptions;
 use crate::tests::{Checked, geometry, new_volume};
 use crate::tiers::{FastPool, TierCommand};
 use crate::{Command, Level, Reply};
@@ -321,4 +323,113 @@ fn a_takeover_lacks_space_while_the_pool_has_no_band() {
     pool.0.state.free_band(other, band, &[]);
     pool.0.state.update_sums();
     assert!(!lacks_space(&pool));
+}
+
+impl Pool {
+    fn guarantee(&mut self, volume: VolumeId, is_guaranteed: bool) -> Reply {
+        let chosen = ExtraOptions {
+            guarantee: Some(is_guaranteed),
+            ..ExtraOptions::default()
+        };
+        self.0
+            .state
+            .apply(ServiceCommand::SetExtraOptions { volume, chosen }.into())
+    }
+
+    fn admission_of(&self, volume: VolumeId) -> Admission {
+        let map = &self.0.state.map;
+        map.pressure_on(&map.volumes[&volume], &map.pools[&POOL])
+            .unwrap()
+            .admission
+    }
+
+    /// Adds data to a volume until it has `bytes`, or is refused. Returns what it has.
+    fn fill_one(&mut self, volume: VolumeId, bytes: u64) -> u64 {
+        loop {
+            let stored_bytes = self.0.state.layouts[&volume]
+                .usage
+                .unwrap()
+                .published
+                .stored_bytes;
+            match self.admission_of(volume) {
+                _ if stored_bytes >= bytes => return stored_bytes,
+                Admission::Full => return stored_bytes,
+                Admission::Counting => self
+                    .volumes()
+                    .into_iter()
+                    .for_each(|each| self.publish(each, 100)),
+                _ => assert!(self.grant(volume, BandPurpose::User), "{:?}", self.capacity()),
+            }
+            self.publish(volume, 100);
+        }
+    }
+
+    fn snapshot(&mut self, volume: VolumeId, number: u8) -> Reply {
+        let new = NewSnapshot {
+            name: format!("s{number}"),
+            volumes: [(volume, [100 + number; 16])].into(),
+            at: 1,
+            schedule: None,
+        };
+        self.0.state.apply(ServiceCommand::CreateSnapshot(new).into())
+    }
+}
+
+fn is_refused(reply: &Reply, reason: &str) -> bool {
+    matches!(reply, Reply::Refused(refusal) if refusal.to_string().contains(reason))
+}
+
+#[test]
+fn a_guaranteed_volume_is_written_whole_in_a_pool_that_others_have_filled() {
+    const SIZE: u64 = 1024 * MIB;
+    let mut pool = Pool::with_volumes_of(SIZE, 2, 1024);
+    let [kept, thin] = [1, 2].map(VolumeId);
+    let before = pool.capacity();
+    assert_eq!(pool.guarantee(kept, true), Reply::Applied);
+    let after = pool.capacity();
+    assert_eq!(after.guaranteed_bytes, SIZE);
+    assert!(
+        after.total_bytes.abs_diff(before.total_bytes) < SIZE / 100,
+        "{after:?}"
+    );
+    assert!(is_refused(
+        &pool.guarantee(thin, true),
+        "no room to guarantee 1 GiB"
+    ));
+    let grow = Command::ResizeVolume {
+        volume: kept,
+        size_bytes: 2 * SIZE,
+    };
+    assert!(is_refused(&pool.0.state.apply(grow), "no room to guarantee"));
+
+    let taken = pool.fill_one(thin, u64::MAX);
+    assert!(
+        (after.free_bytes..after.free_bytes + SIZE / 16).contains(&taken),
+        "{taken} {after:?}"
+    );
+    assert!(pool.fill_one(kept, SIZE) >= SIZE);
+    assert!(pool.admission_of(thin).is_closed());
+    assert!(is_refused(&pool.snapshot(kept, 1), "no room for a snapshot"));
+    pool.guarantee(kept, false);
+    assert_eq!(pool.snapshot(kept, 1), Reply::Applied);
+}
+
+#[test]
+fn a_guarantee_counts_against_the_quota_and_beside_snapshots() {
+    const SIZE: u64 = 256 * MIB;
+    let mut pool = Pool::with_volumes_of(SIZE, 2, 1024);
+    let [kept, other] = [1, 2].map(VolumeId);
+    pool.guarantee(kept, true);
+    let stored_bytes = pool.fill_one(kept, SIZE / 2);
+    assert_eq!(pool.capacity().guaranteed_bytes, SIZE - stored_bytes);
+    assert_eq!(pool.snapshot(kept, 1), Reply::Applied);
+    assert_eq!(pool.capacity().guaranteed_bytes, SIZE);
+    let quota = SpaceCommand::SetQuota {
+        pool: POOL,
+        bytes: 2 * SIZE,
+    };
+    pool.0.accept(quota.into());
+    assert!(is_refused(&pool.guarantee(other, true), "quota"));
+    assert!(pool.fill_one(other, u64::MAX) < SIZE / 2 + SIZE / 16);
+    assert_eq!(pool.admission_of(kept), Admission::Open);
 }

@@ -9,6 +9,7 @@ use super::FILL_BY_COPIES;
 use crate::ClusterState;
 use crate::invariants::Violation;
 use crate::layout::{BandRecord, VolumeLayout};
+use crate::map::Volume;
 
 /// The space of one volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,6 +80,19 @@ pub(crate) struct UsageSums {
     /// Volumes whose usage is not final.
     pub(crate) growing: u64,
     pub(crate) relocating: u64,
+    pub(crate) guaranteed: GuaranteedSums,
+}
+
+/// The guaranteed ones among several volumes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct GuaranteedSums {
+    pub(crate) volumes: u64,
+    /// The data for which space is set aside, and that space.
+    pub(crate) bytes: u64,
+    pub(crate) raw_bytes: u64,
+    /// Their parts of [`UsageSums::open_bytes`] and [`UsageSums::growing`], which the space set aside covers.
+    open_bytes: u64,
+    growing: u64,
 }
 
 impl UsageSums {
@@ -101,7 +115,38 @@ impl UsageSums {
             unknown: u64::from(layout.usage.is_none() && layout.root.is_some()),
             growing: u64::from(layout.usage.is_some() && !published.is_final),
             relocating: u64::from(layout.is_relocating),
+            guaranteed: GuaranteedSums::default(),
         }
+    }
+
+    /// Adds the guarantee of `volume` to its usage.
+    pub(crate) fn with_guarantee_of(mut self, volume: &Volume) -> Self {
+        if volume.is_guaranteed() {
+            let bytes = volume.guaranteed_bytes(self.stored_bytes);
+            self.guaranteed = GuaranteedSums {
+                volumes: 1,
+                bytes,
+                raw_bytes: volume.geometry.raw_bytes(bytes),
+                open_bytes: self.open_bytes,
+                growing: self.growing,
+            };
+        }
+        self
+    }
+
+    /// Returns the open space of the volumes without a guarantee.
+    pub(crate) fn thin_open_bytes(&self) -> u64 {
+        self.open_bytes - self.guaranteed.open_bytes
+    }
+
+    /// Counts the volumes without a guarantee whose usage is not final.
+    pub(crate) fn thin_growing(&self) -> u64 {
+        self.growing - self.guaranteed.growing
+    }
+
+    /// Returns the space that is set aside, in bands that are filled to `fill` percent.
+    pub(crate) fn guaranteed_mib(&self, fill: u64) -> u64 {
+        self.guaranteed.raw_bytes / MIB * 100 / fill
     }
 
     /// Returns the usage of bands of `held_bytes` of which only `live_bytes` have to stay.
@@ -131,6 +176,13 @@ impl UsageSums {
             unknown: with(self.unknown, other.unknown),
             growing: with(self.growing, other.growing),
             relocating: with(self.relocating, other.relocating),
+            guaranteed: GuaranteedSums {
+                volumes: with(self.guaranteed.volumes, other.guaranteed.volumes),
+                bytes: with(self.guaranteed.bytes, other.guaranteed.bytes),
+                raw_bytes: with(self.guaranteed.raw_bytes, other.guaranteed.raw_bytes),
+                open_bytes: with(self.guaranteed.open_bytes, other.guaranteed.open_bytes),
+                growing: with(self.guaranteed.growing, other.guaranteed.growing),
+            },
         };
     }
 

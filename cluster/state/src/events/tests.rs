@@ -96,7 +96,11 @@ fn operators_commands_have_events_with_names() {
             "volume_resized: volume v changed its size from 1 GiB to 1536 MiB",
         ),
         (
-            Command::AllowHost { volume, host },
+            Command::AllowHost {
+                volume,
+                host,
+                shared: None,
+            },
             "host_allowed: volume v now allows host nqn.2026-01.example:host",
         ),
         (

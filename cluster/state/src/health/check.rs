@@ -179,6 +179,7 @@ codes! {
     HostWithoutSecret = "host_without_secret", "attached hosts without a secret, whose name any machine can claim";
     DriveUnused = "drive_unused", "drives that no pool takes";
     DriveClassRefused = "drive_class_refused", "drives that keep another class than their configuration names";
+    DriveUnreserved = "drive_unreserved", "LUNs that other servers can write";
     DriveDiskShared = "drive_disk_shared", "drives that lie on the same disk as another drive";
     DriveArrayShared = "drive_array_shared", "iSCSI LUNs whose array also has drives of another server";
     FastPoolDown = "fast_pool_down", "fast pools that take no writes";

@@ -80,6 +80,14 @@ pub(super) fn check(outage: Outage<'_>, reports: &Reports, found: &mut Findings)
             );
             found.add(Code::DriveSmart, Severity::Warning, name, warning, &action);
         }
+        if reports
+            .values()
+            .any(|report| report.drives.unreserved.contains(&drive.id))
+        {
+            let action = "let the array admit only the drive's server to the LUN, and then give the agent's configuration \
+                          a [[drive]] with that path and allow_unreserved = true";
+            found.add(Code::DriveUnreserved, Severity::Warning, name, "", action);
+        }
         let neighbour = reports
             .values()
             .find_map(|report| report.drives.on_one_disk.get(&drive.id));

@@ -49,12 +49,16 @@ pub(super) fn assess_all(
 
 fn check_capacity(pool: &Pool, capacity: &PoolCapacity, advice: impl Fn() -> String, found: &mut Findings) {
     let name = &pool.name;
+    let guaranteed = match capacity.guaranteed_bytes {
+        0 => String::new(),
+        bytes => format!(", {} set aside for guaranteed volumes", format_bytes(bytes)),
+    };
     if capacity.full {
-        let detail = format!("{} stored", format_bytes(capacity.stored_bytes));
+        let detail = format!("{} stored{guaranteed}", format_bytes(capacity.stored_bytes));
         found.add(Code::PoolFull, Severity::Error, name, &detail, &advice());
     } else if capacity.used_percent >= NEARLY_FULL_PERCENT {
         let detail = format!(
-            "{} % used, {} left",
+            "{} % used, {} left{guaranteed}",
             capacity.used_percent,
             format_bytes(capacity.free_bytes)
         );

@@ -89,6 +89,9 @@ pub enum ProofCommand {
         proof: Proof,
         /// The name of the sender's credential, if the sender is a volume operator. The leader sets it.
         operator: Option<String>,
+        /// As in [`Command::AllowHost`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        shared: Option<bool>,
     },
     /// Replaces what an attached host has to prove. A host that has a secret begins a rotation to the new one.
     Secure {
@@ -248,7 +251,13 @@ impl ClusterState {
                 host,
                 proof,
                 operator,
-            } => self.attach(volume, snapshot, host, proof, operator),
+                shared,
+            } => {
+                if snapshot.is_none() {
+                    self.admit_writer(volume, &host, shared)?;
+                }
+                self.attach(volume, snapshot, host, proof, operator)
+            }
             ProofCommand::Secure { host, proof } => self.secure(host, proof),
             ProofCommand::Seen(sightings) => Ok(self.record_sightings(sightings)),
             ProofCommand::Readmit => self.readmit(),

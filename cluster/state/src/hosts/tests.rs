@@ -26,7 +26,11 @@ fn secrets(name: &str) -> SecretSet {
 
 fn allow(volume: VolumeId, host: &Nqn) -> Command {
     let host = host.clone();
-    Command::AllowHost { volume, host }
+    Command::AllowHost {
+        volume,
+        host,
+        shared: None,
+    }
 }
 
 fn allow_adapter(volume: VolumeId, host: &Nqn, secret: &str) -> Command {
@@ -34,6 +38,7 @@ fn allow_adapter(volume: VolumeId, host: &Nqn, secret: &str) -> Command {
         volume,
         host: host.clone(),
         secrets: secrets(secret),
+        shared: None,
     })
 }
 
@@ -232,7 +237,12 @@ fn requiring_secrets_locks_no_attached_host_out() {
     let mut with_host = new_volume("new");
     with_host.allowed_hosts.insert(new.clone());
     let remove = change(&host, SecretChange::Remove([Kind::Host].into()));
-    let refused = [allow(volume, &new), Command::CreateVolume(with_host), remove];
+    let share = Command::AllowHost {
+        volume,
+        host: new.clone(),
+        shared: Some(true),
+    };
+    let refused = [share, Command::CreateVolume(with_host), remove];
     for command in refused.clone() {
         assert!(
             cluster

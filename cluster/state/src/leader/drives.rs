@@ -112,7 +112,10 @@ impl DrivePolicy {
             step(&mut |state| expire_maintenance(time, &state.map).collect());
             step(&mut |state| Vec::from_iter(self.ticker.decide(now, time, state)));
             step(&mut |state| start_scrubs(time, &state.map).take(SCRUB_STARTS_MAX).collect());
-            step(&mut |state| state.map.due_services(time));
+            step(&mut |state| {
+                let due = state.map.due_services(time).into_iter();
+                due.filter(|command| state.keeps_guarantees(command)).collect()
+            });
         }
         commands.extend(resume);
         commands

@@ -136,6 +136,7 @@ impl Catalog {
         let pools = map.pools.values().map(|pool| Pool {
             tight: false,
             pressure: Default::default(),
+            guaranteed_admission: Default::default(),
             ..pool.clone()
         });
         let existing = map

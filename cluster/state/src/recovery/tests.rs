@@ -217,7 +217,11 @@ fn without_a_catalog_the_root_says_which_hosts_need_a_secret() {
     cluster.accept(raise.clone());
     let host: weft_proto::nqn::Nqn = "nqn.host".parse().unwrap();
     let holder = Holder::Host(host.clone());
-    cluster.accept(Command::AllowHost { volume, host });
+    cluster.accept(Command::AllowHost {
+        volume,
+        host,
+        shared: None,
+    });
     let [catalog, RecoveryCommand::RestoreVolume(mut root), _] = restoring(&cluster.state, volume) else {
         panic!("the second command restores the volume");
     };

@@ -144,7 +144,7 @@ impl ClusterMap {
                 | ServiceCommand::Clone { new, .. }
                 | ServiceCommand::Fill(FillCommand::Begin { new, .. }),
             ) => created(new),
-            Command::AllowHost { volume, host }
+            Command::AllowHost { volume, host, .. }
             | Command::Host(
                 HostCommand::AllowAdapter { volume, host, .. }
                 | HostCommand::Proof(ProofCommand::Attach {

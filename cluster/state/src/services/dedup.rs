@@ -180,6 +180,7 @@ impl ClusterMap {
         self.pools.get(&volume.pool).is_some_and(|pool| pool.dedup)
             && services.kind().allows(Operation::Share)
             && services.key.is_none()
+            && !volume.is_guaranteed()
             && volume.tiers.next_pool.is_none()
     }
 

@@ -258,6 +258,10 @@ impl ClusterState {
             }
             self.map.check_snapshot_room(volume, uuids.len())?;
         }
+        let volumes = new.volumes.keys().map(|id| &self.map.volumes[id]);
+        self.check_guarantees_for_snapshot(
+            volumes.filter(|volume| volume.may_be_written_beside(is_temporary)),
+        )?;
         // The group ID has 53 bits, which every JSON parser keeps exactly.
         let group = (uuids.len() > 1).then(|| u128::from_be_bytes(*first) as u64 >> 11);
         for (id, uuid) in &new.volumes {

@@ -72,7 +72,7 @@ impl Checked {
     }
 
     #[track_caller]
-    fn refuses(&mut self, command: impl Into<Command>, text: &str) {
+    pub(crate) fn refuses(&mut self, command: impl Into<Command>, text: &str) {
         let refusal = self.refuse(command.into()).to_string();
         assert!(refusal.contains(text), "{refusal}");
     }
@@ -241,7 +241,11 @@ fn no_host_is_attached_across_a_revert() {
             snapshot,
             request,
         },
-        Command::AllowHost { volume, host: host() },
+        Command::AllowHost {
+            volume,
+            host: host(),
+            shared: None,
+        },
     );
     cluster.accept(allow.clone());
     cluster.refuses(revert.clone(), "weft volume detach a");
@@ -324,10 +328,18 @@ fn a_trashed_volume_frees_its_name_and_comes_back_until_its_time_is_over() {
     let (mut cluster, volume, _) = serving();
     let pool = cluster.state.map.volumes[&volume].pool;
     cluster.accept(C::SetTrashPeriod { pool, seconds: 60 }.into());
-    cluster.accept(Command::AllowHost { volume, host: host() });
+    cluster.accept(Command::AllowHost {
+        volume,
+        host: host(),
+        shared: None,
+    });
     cluster.accept(C::Trash { volume, at: 100 }.into());
     cluster.refuses(
-        Command::AllowHost { volume, host: host() },
+        Command::AllowHost {
+            volume,
+            host: host(),
+            shared: None,
+        },
         "weft trash restore a.deleted-1",
     );
     let mut again = new_volume("a");

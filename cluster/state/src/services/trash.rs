@@ -114,8 +114,13 @@ impl ClusterState {
         if self.map.volume_named(&name).is_some_and(|other| other.id != id) {
             return Err(Refusal::NameTaken(name));
         }
-        let volume = self.volume_mut(id)?;
-        (volume.name, volume.services.trashed) = (name, None);
+        let mut restored = volume.clone();
+        (restored.name, restored.services.trashed) = (name, None);
+        // Getting the data back matters more, and must not break the guarantees of other volumes.
+        if self.check_changed_guarantee(volume, &restored).is_err() {
+            restored.services.extra.guarantee = Some(false);
+        }
+        *self.volume_mut(id)? = restored;
         Ok(self.reply_to_change(true))
     }
 

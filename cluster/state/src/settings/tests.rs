@@ -15,6 +15,7 @@ fn all_set() -> VolumeOptions {
         filters: vec!["audit".parse().unwrap()],
         extra: ExtraOptions {
             no_flatten: Some(true),
+            guarantee: Some(true),
         },
     }
 }

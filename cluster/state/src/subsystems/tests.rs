@@ -91,6 +91,7 @@ fn a_host_with_a_control_character_can_be_removed_but_no_longer_added() {
     let allow = Command::AllowHost {
         volume,
         host: host.clone(),
+        shared: None,
     };
     cluster.accept(allow.clone());
     cluster.state.map.level = Level::RECOVERY;

@@ -288,6 +288,8 @@ fn each_feature_keeps_its_released_level() {
                 CertifiedAddresses,
                 ExpectedBackups,
                 ContestedPrimaries,
+                OneWriter,
+                Guarantees,
             ],
         ),
     ];

@@ -174,6 +174,7 @@ fn draw(random: &mut Seeded, state: &ClusterState, step: u64) -> Command {
         5 => Command::AllowHost {
             volume,
             host: "nqn.2026-01.example:host".parse().unwrap(),
+            shared: None,
         },
         6..=7 => Command::RecordFenced {
             // A dead one, mostly: whoever is fenced while it lives does little from then on.

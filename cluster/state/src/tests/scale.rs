@@ -229,6 +229,7 @@ fn a_move_adds_its_node_and_the_last_detach_drops_unused_ones() {
     cluster.accept(Command::AllowHost {
         volume,
         host: host.clone(),
+        shared: None,
     });
     for node in (1..=12).map(NodeId) {
         cluster.accept(Command::RequestMove {

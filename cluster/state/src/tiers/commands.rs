@@ -143,6 +143,10 @@ impl ClusterState {
         // Until its next epoch nothing has moved.
         if (volume.pool, volume.geometry) != (to, geometry) {
             self.check_move_fits(volume, pool, geometry)?;
+            let mut moved = volume.clone();
+            moved.tiers.next_pool = Some(to);
+            moved.next_geometry = Some(geometry);
+            self.check_changed_guarantee(volume, &moved)?;
         }
         let has_protection = self.map.supports(Feature::Protection);
         let volume = self.volume_mut(id)?;

@@ -12,13 +12,21 @@ fn host() -> Nqn {
 fn attached() -> (Checked, VolumeId) {
     let (mut cluster, volume, _) = Checked::serving();
     cluster.state.map.level = Level::MAX;
-    cluster.accept(Command::AllowHost { volume, host: host() });
+    cluster.accept(Command::AllowHost {
+        volume,
+        host: host(),
+        shared: None,
+    });
     (cluster, volume)
 }
 
 /// Returns the version of the map with the detach.
 fn detach(cluster: &mut Checked, volume: VolumeId) -> MapVersion {
-    cluster.accept(Command::AllowHost { volume, host: host() });
+    cluster.accept(Command::AllowHost {
+        volume,
+        host: host(),
+        shared: None,
+    });
     cluster.accept(Command::DisallowHost { volume, host: host() });
     cluster.state.map.version
 }

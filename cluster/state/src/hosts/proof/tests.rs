@@ -101,6 +101,7 @@ fn attach(volume: VolumeId, proof: Proof, operator: Option<&str>) -> Command {
         host: host(),
         proof,
         operator,
+        shared: Some(true),
     }
     .into()
 }
@@ -164,6 +165,7 @@ fn a_host_in_use_gets_a_proof_only_when_it_is_secured_and_health_warns_until_the
     cluster.accept(Command::AllowHost {
         volume: first,
         host: host(),
+        shared: None,
     });
     for volume in [first, second] {
         for proof in [secret("one"), from("10.0.0.1")] {
@@ -258,6 +260,7 @@ fn a_kubernetes_node_passes_to_the_next_credential_of_its_driver() {
             host,
             proof: secret("s"),
             operator,
+            shared: Some(true),
         }
         .into(),
     );
@@ -277,6 +280,7 @@ fn hosts_with_issued_secrets_do_not_count_against_the_limit() {
             host: host.clone(),
             proof: secret("s"),
             operator: None,
+            shared: Some(true),
         };
         for command in [attach.into(), Command::DisallowHost { volume, host }] {
             cluster.state.apply(command).accepted().unwrap();

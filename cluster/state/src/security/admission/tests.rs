@@ -40,6 +40,7 @@ fn an_operator_attaches_and_creates_up_to_its_limits() {
     let allow = |number| Command::AllowHost {
         volume,
         host: host(number),
+        shared: None,
     };
     let refusal = |map: &ClusterMap, command: Command| {
         map.admit(&Role::Administrator, command.clone()).unwrap();

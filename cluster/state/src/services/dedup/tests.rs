@@ -173,7 +173,11 @@ fn users_cannot_change_the_store() {
             volume,
             size_bytes: 1 << 51,
         },
-        Command::AllowHost { volume, host },
+        Command::AllowHost {
+            volume,
+            host,
+            shared: None,
+        },
         ServiceCommand::Trash { volume, at: 0 }.into(),
         ServiceCommand::CreateSnapshot(new).into(),
         ServiceCommand::DeleteSnapshot { volume, snapshot }.into(),

@@ -129,6 +129,7 @@ impl ClusterState {
             }
         }
         self.map.check_room_for_point(&group, first.target)?;
+        self.check_guarantees_for_snapshot(group.members.iter().copied())?;
         for (id, (cycle, size_bytes)) in cycles {
             self.volume_mut(*id)?.begin_cycle(*cycle, *size_bytes);
         }
@@ -195,6 +196,7 @@ impl ClusterState {
             }
         }
         self.map.check_room_for_point(&group, cycle.target)?;
+        self.check_guarantees_for_snapshot(group.members.iter().copied())?;
         for (id, source) in sources {
             self.adopt_settings(*id, source)?;
             self.volume_mut(*id)?

@@ -43,7 +43,11 @@ fn a_replica_refuses_all_that_would_use_or_change_its_live_contents() {
     };
     let host = "nqn.2026-01.example:host".parse().unwrap();
     let commands: [Command; 7] = [
-        Command::AllowHost { volume, host },
+        Command::AllowHost {
+            volume,
+            host,
+            shared: None,
+        },
         Command::ResizeVolume {
             volume,
             size_bytes: 1 << 40,
@@ -328,6 +332,7 @@ fn a_second_site_sees_only_its_volumes_without_hosts_keys_and_other_snapshots() 
     site.cluster.accept(Command::AllowHost {
         volume,
         host: "nqn.2026-01.example:private".parse().unwrap(),
+        shared: None,
     });
     let mut map = site.cluster.state.map.clone();
     let key = WrappedKey {

@@ -138,8 +138,14 @@ fn an_abandoned_import_is_deleted_and_a_restore_waits_for_its_next_writer() {
     );
 
     let volume = begin(&mut led, Some([1; 16]));
-    led.cluster
-        .refuses(Command::AllowHost { volume, host: host() }, "unfinished restore");
+    led.cluster.refuses(
+        Command::AllowHost {
+            volume,
+            host: host(),
+            shared: None,
+        },
+        "unfinished restore",
+    );
     led.cluster.refuses(create("s", &[volume]), "unfinished restore");
     led.cluster
         .refuses(FillCommand::Resume { volume, writer: 2 }, "taken over");
@@ -167,7 +173,11 @@ fn an_abandoned_import_is_deleted_and_a_restore_waits_for_its_next_writer() {
         led.cluster.state.map.volume_named("n").unwrap().subnqn,
         new_volume("n").subnqn
     );
-    led.cluster.accept(Command::AllowHost { volume, host: host() });
+    led.cluster.accept(Command::AllowHost {
+        volume,
+        host: host(),
+        shared: None,
+    });
 }
 
 #[test]
