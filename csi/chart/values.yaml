@@ -61,6 +61,8 @@ driver:
   attach: kernel
   # tcp, or rdma if the agents have rdma_listen and the nodes the module nvme-rdma.
   transport: tcp
+  # NVMe/TCP's checksums: all, header or none. Empty gives file systems all, and raw block claims header.
+  digests: ""
   # For nodes whose kernel has no NVMe authentication: the networks from which the agents see them connect, if those are
   # not the nodes' own addresses, as behind a NAT.
   from: []

@@ -164,8 +164,8 @@ impl Controller for ControllerService {
             } else {
                 proof::authentication(&host)
             },
-            is_sole: !usage.is_multi_node || publish_context.contains_key(RECOVER),
-            host,
+            shared: Some(usage.is_multi_node && !publish_context.contains_key(RECOVER)),
+            ..HostSpec::from(&host)
         };
         let attached = self.client.attach_host(id, spec).await;
         let attached = attached.map_err(status)?.over(self.transport);

@@ -55,6 +55,8 @@ pub struct Driver {
     pub controller: Option<Client>,
     /// The transport over which the controller has nodes connect.
     pub transport: weft_proto::fabrics::TransportType,
+    /// For the node service: the digests of new connections, if an operator has chosen them.
+    pub digests: Option<weft_proto::tcp::Digests>,
     /// For the node service: the node's name, and the machine.
     pub node: Option<(String, Host)>,
     /// For a node whose kernel cannot prove a secret: its addresses. Empty for all addresses of the machine.
@@ -74,7 +76,13 @@ impl Driver {
         let host = node.as_ref().map(|(_, host)| Arc::clone(host));
         let node = node
             .map(|(name, host)| {
-                node::NodeService::new(&name, host, &socket.with_file_name(KEY_FILE), self.node_addresses)
+                node::NodeService::new(
+                    &name,
+                    host,
+                    &socket.with_file_name(KEY_FILE),
+                    self.node_addresses,
+                    self.digests,
+                )
             })
             .transpose()?;
         ensure!(

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tonic::{Request, Response, Status};
 use weft_host::{Host, Repairer, Target, check, filesystem, loop_device, mounts};
 use weft_proto::fabrics::TransportType;
+use weft_proto::tcp::Digests;
 use weft_state::hosts::Network;
 use weft_state::secrets::Kind;
 
@@ -32,6 +33,7 @@ const CAPABILITIES: [i32; 5] = [
 const REPAIR_RETRY: Duration = Duration::from_secs(60);
 
 pub(crate) struct NodeService {
+    digests: Option<Digests>,
     identity: NodeIdentity,
     host: Arc<Host>,
     busy: Busy,
@@ -73,6 +75,7 @@ impl NodeService {
         host: Arc<Host>,
         key_file: &Path,
         mut addresses: Vec<Network>,
+        digests: Option<Digests>,
     ) -> anyhow::Result<Self> {
         anyhow::ensure!(!name.is_empty(), "the node's name is empty");
         let is_bound = !host.can_authenticate(TransportType::Tcp);
@@ -86,6 +89,7 @@ impl NodeService {
         Ok(Self {
             identity: NodeIdentity::load(names::host(name), key_file, is_bound.then_some(addresses))?,
             host,
+            digests,
             busy: Busy::default(),
         })
     }
@@ -102,7 +106,7 @@ impl NodeService {
         done.map_err(failed)?.map(Response::new)
     }
 
-    fn target(&self, request: &NodeStageRequest) -> Result<Target> {
+    fn target(&self, request: &NodeStageRequest, usage: &Usage) -> Result<Target> {
         let malformed = || invalid("the publish context is not that of ControllerPublishVolume");
         let value = |key| request.publish_context.get(key).ok_or_else(malformed);
         let (transport, addresses) = match value(RDMA_ADDRESSES) {
@@ -130,6 +134,8 @@ impl NodeService {
             dhchap_ctrl_secret: secret(Kind::Controller),
             io_queues: None,
             is_read_only: false,
+            digests: self.digests,
+            is_raw: usage.filesystem.is_none(),
         })
     }
 }
@@ -314,10 +320,8 @@ impl Node for NodeService {
             required("volume_id", &request.volume_id)?,
             absolute("staging_target_path", &request.staging_target_path)?,
         );
-        let (usage, target) = (
-            Usage::of(request.volume_capability.as_ref())?,
-            self.target(request)?,
-        );
+        let usage = Usage::of(request.volume_capability.as_ref())?;
+        let target = self.target(request, &usage)?;
         let context = staging::Context::of(&request.publish_context);
         self.work_on(id, id, move |host, id| {
             stage(host, id, &target, &path, &usage, context).map(|()| Empty {})

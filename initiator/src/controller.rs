@@ -373,7 +373,7 @@ impl Drop for Controller {
             Some(CloseReason::PeerClosed) => "peer_closed",
             Some(CloseReason::Socket(_)) => "socket",
             Some(CloseReason::PeerTerminated(_)) => "peer_terminated",
-            Some(CloseReason::Protocol(_) | CloseReason::DigestDeclined) => "protocol",
+            Some(CloseReason::Protocol(_)) => "protocol",
             Some(CloseReason::CommandTimeout) => "command_timeout",
             Some(CloseReason::KeepAliveTimeout | CloseReason::KeepAliveRefused(_)) => "keep_alive",
         };

@@ -14,12 +14,18 @@ use futures_util::future::LocalBoxFuture;
 use tokio::net::TcpStream;
 use weft_block::stream::Stream;
 use weft_proto::fabrics::rdma::Ticket;
+use weft_proto::tcp::Digests;
 use weft_rdma::Fabric;
 
 /// Makes the [`Link`] of each new association.
 pub trait Dialer: Debug + Send + Sync {
     /// Prepares an association with the target that is known by `address`.
     fn dial(&self, address: SocketAddr) -> LocalBoxFuture<'static, io::Result<Rc<dyn Link>>>;
+
+    /// Returns the digests that the owner of this dialer has configured.
+    fn digests(&self) -> Digests {
+        Digests::ALL
+    }
 }
 
 /// The way to the target for one association. It is dropped when the association ends.

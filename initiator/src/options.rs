@@ -48,10 +48,8 @@ pub struct ConnectOptions {
     pub queue_depth: u16,
     /// Keep Alive Timeout. Zero turns keep alive off.
     pub kato: Duration,
-    /// Whether to ask for header digests; a controller that declines is refused.
-    pub header_digest: bool,
-    /// Whether to ask for data digests; a controller that declines is refused.
-    pub data_digest: bool,
+    /// The digests to ask for on plain TCP. TLS and QUIC protect their bytes themselves.
+    pub digests: Digests,
     /// Whether a Flush follows each durable write to a volatile cache. SPDK's target ignores FUA.
     pub distrusts_fua: bool,
     /// Silence about a command after which the association is ended.
@@ -74,7 +72,7 @@ impl ConnectOptions {
     /// Connect timeout where nothing else is said. A guess.
     pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-    /// The usual way to reach `subnqn` at `address`: no digests, and the constants above.
+    /// The usual way to reach `subnqn` at `address`: both digests, and the constants above.
     #[must_use]
     pub fn new(address: SocketAddr, subnqn: Nqn, host: HostIdentity) -> Self {
         Self {
@@ -88,18 +86,10 @@ impl ConnectOptions {
             reservation_queue: false,
             queue_depth: Self::QUEUE_DEPTH,
             kato: Self::KATO,
-            header_digest: false,
-            data_digest: false,
+            digests: Digests::ALL,
             distrusts_fua: false,
             command_timeout: Self::COMMAND_TIMEOUT,
             connect_timeout: Self::CONNECT_TIMEOUT,
-        }
-    }
-
-    pub(crate) fn digests(&self) -> Digests {
-        Digests {
-            header: self.header_digest,
-            data: self.data_digest,
         }
     }
 }

@@ -47,7 +47,7 @@ const CID_SLOT_BITS: u32 = 12;
 pub struct QueueOptions {
     /// Commands outstanding at most, 1 …= [`QUEUE_DEPTH_MAX`].
     pub depth: u16,
-    /// Digests to ask for. A controller that declines one is refused.
+    /// Digests to ask for.
     pub digests: Digests,
     /// From the start of a command to the end of the connection, for commands that expire.
     pub command_timeout: Duration,

@@ -25,12 +25,33 @@ pub use framer::{
 pub use header::{DataPduHeader, IcReq, IcResp, PduFlags, PduType, R2T};
 
 /// What two sides agreed to protect with a CRC-32C, by ICReq and ICResp (HDGST_ENABLE and DDGST_ENABLE).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Digests {
     /// A digest after every header, except of ICReq, ICResp and TermReq.
     pub header: bool,
     /// A digest after the data of every PDU that carries some.
     pub data: bool,
+}
+
+impl Digests {
+    /// Both digests.
+    pub const ALL: Self = Self {
+        header: true,
+        data: true,
+    };
+    /// For a host that sends from buffers which may change meanwhile. A data digest would fail such writes.
+    pub const HEADER: Self = Self {
+        header: true,
+        data: false,
+    };
+    /// No digest.
+    pub const NONE: Self = Self {
+        header: false,
+        data: false,
+    };
+    /// The choices of users, by their names.
+    pub const CHOICES: [(&str, Self); 3] =
+        [("all", Self::ALL), ("header", Self::HEADER), ("none", Self::NONE)];
 }
 
 /// Bytes of a header digest and of a data digest.

@@ -31,6 +31,9 @@ spec:
             - {{ printf "--state-dir=%s/volumes" $plugin | quote }}
             - {{ printf "--driver-name=%s" .Values.driver.name | quote }}
             - {{ printf "--attach=%s" .Values.driver.attach | quote }}
+            {{- with .Values.driver.digests }}
+            - {{ printf "--digests=%s" . | quote }}
+            {{- end }}
             {{- range .Values.driver.from }}
             - {{ printf "--from=%s" . | quote }}
             {{- end }}

@@ -6,6 +6,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use weft_block::stream::Stream;
 use weft_buffer::Bytes;
 use weft_proto::fabrics::command::{CNTLID_DYNAMIC, Connect, ConnectData, FabricsCommand};
 use weft_proto::fabrics::property::{Capabilities, Configuration, ControllerStatus, Property};
@@ -17,6 +18,7 @@ use weft_proto::nvme::identify::{
     IDENTIFY_BYTES, IdentifyController, IdentifyControllerNvm, cmic, cntrltype, ctratt, oncs,
 };
 use weft_proto::nvme::sqe::Sqe;
+use weft_proto::tcp::Digests;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::authenticate::Credentials;
@@ -55,7 +57,7 @@ pub(super) async fn establish(
     let association = Association::new();
     let queue_options = QueueOptions {
         depth: ADMIN_SQSIZE_Z,
-        digests: options.digests(),
+        digests: options.digests,
         command_timeout: options.command_timeout,
         capsule_bytes_max: ADMIN_CAPSULE_BYTES,
     };
@@ -160,7 +162,14 @@ async fn open(
         kind: error.kind(),
     };
     let connection = match association.open_way(options).await.map_err(socket)? {
-        Way::Stream(stream) => Connection::spawn(stream, queue_options),
+        Way::Stream(stream @ Stream::Tcp(_)) => Connection::spawn(stream, queue_options),
+        Way::Stream(protected) => Connection::spawn(
+            protected,
+            QueueOptions {
+                digests: Digests::NONE,
+                ..queue_options
+            },
+        ),
         Way::Rdma(route) => {
             credentials.extend_timeout(RDMA_QUEUE_TIME);
             let request = ConnectRequest::new(qid, queue_options.depth, cntlid);

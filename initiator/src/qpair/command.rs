@@ -96,9 +96,6 @@ pub enum CloseReason {
     /// The controller broke the protocol. It was sent an H2CTermReq, unless a PDU was half written.
     #[error("protocol violation by the controller: {0}")]
     Protocol(TermReason),
-    /// The controller declined a digest that was asked for.
-    #[error("controller declined a digest")]
-    DigestDeclined,
     /// A command had no answer in time. NVMe/TCP has no safe way to go on: its data may still move.
     #[error("command timed out")]
     CommandTimeout,

@@ -278,8 +278,8 @@ impl<T> Commands<T, TcpWire> {
             return Err(TermReason::invalid_field(DGST_OFFSET));
         }
         if agreed != asked {
-            self.handle_closed(CloseReason::DigestDeclined);
-            return Ok(());
+            // Only an external drive declines, and the checksums of its blocks cover the network too.
+            tracing::debug!(?asked, ?agreed, "the controller has declined a digest");
         }
         // Data PDUs carry whole dwords. The least value bounds how many of them one R2T makes us build while everything
         // else on this thread waits.

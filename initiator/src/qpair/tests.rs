@@ -419,7 +419,7 @@ fn a_second_icresp_is_out_of_sequence() {
 }
 
 #[test]
-fn digests_are_what_was_asked_for_or_nothing() {
+fn a_controller_may_decline_a_digest_and_not_add_one() {
     let ask = |asked: Digests, agreed: Digests| {
         let options = QueueOptions {
             digests: asked,
@@ -433,7 +433,7 @@ fn digests_are_what_was_asked_for_or_nothing() {
         header: true,
         data: false,
     };
-    assert_eq!(ask(BOTH, header_only), Some(CloseReason::DigestDeclined));
+    assert_eq!(ask(BOTH, header_only), None);
     assert!(matches!(ask(header_only, BOTH), Some(CloseReason::Protocol(_))));
 }
 

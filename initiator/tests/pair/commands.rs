@@ -3,6 +3,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use weft_proto::tcp::Digests;
 
 use futures_util::future::join_all;
 use weft_block::faulty::{Fault, Ops};
@@ -20,7 +21,7 @@ const MIB: usize = 1 << 20;
 #[test]
 fn every_operation_does_what_it_says() {
     run(async {
-        for (header_digest, data_digest, io_queues, block_bytes) in [
+        for (header, data, io_queues, block_bytes) in [
             (false, false, 1, 4096),
             (true, false, 2, 512),
             (false, true, 3, 4096),
@@ -29,8 +30,7 @@ fn every_operation_does_what_it_says() {
             let device = MemoryDrive::new(block_bytes, (64 << 20) / u64::from(block_bytes));
             let node = Node::start(device, AnaState::OPTIMIZED).await;
             let controller = Controller::connect(ConnectOptions {
-                header_digest,
-                data_digest,
+                digests: Digests { header, data },
                 io_queues,
                 ..options(node.address)
             })
@@ -86,8 +86,7 @@ fn a_mebibyte_travels_whole_both_ways() {
         let node = memory_node().await;
         for digests in [false, true] {
             let controller = Controller::connect(ConnectOptions {
-                header_digest: digests,
-                data_digest: digests,
+                digests: if digests { Digests::ALL } else { Digests::NONE },
                 ..options(node.address)
             })
             .await

@@ -1,6 +1,7 @@
 //! Gather Read between the initiator and the target, and plain reads where a target lacks the command.
 
 use std::rc::Rc;
+use weft_proto::tcp::Digests;
 
 use weft_block::gather::Gaps;
 use weft_block::memory::MemoryDrive;
@@ -40,8 +41,7 @@ fn one_command_reads_scattered_blocks_of_a_drive() {
         for (digests, block_bytes) in [(false, 4096), (true, 512)] {
             let node = Node::start(MemoryDrive::new(block_bytes, 16_384), AnaState::OPTIMIZED).await;
             let options = ConnectOptions {
-                header_digest: digests,
-                data_digest: digests,
+                digests: if digests { Digests::ALL } else { Digests::NONE },
                 ..options(node.address)
             };
             assert_eq!(commands_for_scattered_blocks(options).await, 1);

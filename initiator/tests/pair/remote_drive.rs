@@ -71,9 +71,9 @@ fn a_drive_whose_first_connection_ends_before_it_names_itself_is_taken_at_the_ne
         let node = memory_node().await;
         let is_cut = Rc::new(Cell::new(false));
         let cut = Rc::clone(&is_cut);
-        // Identify (06h) of the Namespace Identification Descriptors (CNS 03h), in a capsule of its own.
+        // Identify (06h) of the Namespace Identification Descriptors (CNS 03h), in a capsule of its own with its digest.
         let asks_for_names =
-            |bytes: &[u8]| bytes.len() == 72 && (bytes[0], bytes[8], bytes[48]) == (0x04, 0x06, 0x03);
+            |bytes: &[u8]| bytes.len() == 76 && (bytes[0], bytes[8], bytes[48]) == (0x04, 0x06, 0x03);
         let passes = move |bytes: &[u8]| !asks_for_names(bytes) || cut.replace(true);
         let relay = Relay::start_with(node.address, passes).await;
         let drive = RemoteDrive::open(options(relay.address), 1);

@@ -217,9 +217,9 @@ impl Relay {
     }
 }
 
-/// Whether this is the capsule of a Keep Alive, which is sent alone: PDU type 04h, eight bytes of header, opcode 18h.
+/// Whether this is the capsule of a Keep Alive, which is sent alone with its digest: PDU type 04h, eight bytes of header, opcode 18h.
 fn is_keep_alive(bytes: &[u8]) -> bool {
-    bytes.len() == 72 && bytes[0] == 0x04 && bytes[8] == 0x18
+    bytes.len() == 76 && bytes[0] == 0x04 && bytes[8] == 0x18
 }
 
 #[derive(PartialEq)]

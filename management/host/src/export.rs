@@ -178,6 +178,7 @@ async fn start(file: &Path) -> anyhow::Result<(Multipath, mpsc::UnboundedReceive
         kato: Duration::from_secs(5),
         command_timeout: COMMAND_TIMEOUT,
         keyring: Some(secrets.keyring()),
+        digests: target.digests.unwrap_or_default(),
         ..ConnectOptions::new(
             *target.addresses.first().context("the volume has no path")?,
             target.subnqn.clone(),

@@ -13,6 +13,7 @@ use anyhow::{Context as _, ensure};
 use weft_auth::TlsPsk;
 use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
+use weft_proto::tcp::Digests;
 
 use crate::keyring::{self, Serial};
 use crate::tools::{self, attribute, device_node, entries};
@@ -212,7 +213,12 @@ pub(crate) struct Access {
 
 impl Access {
     /// Returns the options of one path. Its timeouts are those of the lines that `weft volume attach` prints.
-    fn options(&self, address: SocketAddr, io_queues: Option<u16>) -> anyhow::Result<String> {
+    fn options(
+        &self,
+        address: SocketAddr,
+        io_queues: Option<u16>,
+        digests: Digests,
+    ) -> anyhow::Result<String> {
         // A path with new secrets is opened beside the one that it replaces.
         let mut options = format!(
             "transport={},traddr={},trsvcid={},hostid={},duplicate_connect,\
@@ -224,6 +230,10 @@ impl Access {
         );
         if let Some(count) = io_queues {
             options += &format!(",nr_io_queues={count}");
+        }
+        if self.transport.is_tcp() && self.tls_key.is_none() {
+            options.extend(digests.header.then_some(",hdr_digest"));
+            options.extend(digests.data.then_some(",data_digest"));
         }
         for (key, value) in [
             ("nqn", Some(self.subnqn.as_str())),
@@ -246,8 +256,13 @@ impl Access {
         Ok(options)
     }
 
-    pub(crate) fn open(&self, address: SocketAddr, io_queues: Option<u16>) -> anyhow::Result<()> {
-        let options = self.options(address, io_queues)?;
+    pub(crate) fn open(
+        &self,
+        address: SocketAddr,
+        io_queues: Option<u16>,
+        digests: Digests,
+    ) -> anyhow::Result<()> {
+        let options = self.options(address, io_queues, digests)?;
         let fabrics = File::options().write(true).open(FABRICS);
         let opened = fabrics.and_then(|mut file| file.write_all(options.as_bytes()));
         controllers(&self.subnqn).iter().for_each(Controller::hide_access);
@@ -302,7 +317,7 @@ impl Connector for Kernel {
             missing.retain(|address| {
                 has_room(&access.controllers().0)
                     && access
-                        .open(*address, target.io_queues)
+                        .open(*address, target.io_queues, target.digests.unwrap_or_default())
                         .map_err(|error| failure = error)
                         .is_err()
             });
@@ -318,6 +333,15 @@ impl Connector for Kernel {
             keyring::remove(&access.subnqn, access.tls_key);
         }
         Ok(())
+    }
+
+    /// The kernel sends from the buffer of a direct write, which a hypervisor's guest may change meanwhile.
+    fn default_digests(&self, target: &Target) -> Digests {
+        if target.is_raw {
+            Digests::HEADER
+        } else {
+            Digests::ALL
+        }
     }
 
     fn device(&self, subnqn: &Nqn) -> Option<PathBuf> {
@@ -367,19 +391,19 @@ mod tests {
             dhchap_ctrl_secret: None,
         };
         let address = "[::1]:4420".parse().unwrap();
-        let text = access.options(address, Some(4)).unwrap();
+        let text = access.options(address, Some(4), Digests::ALL).unwrap();
         assert!(
             text.starts_with("transport=tcp,traddr=::1,trsvcid=4420,hostid="),
             "{text}"
         );
         assert!(
             text.ends_with(
-                ",ctrl_loss_tmo=-1,nr_io_queues=4,nqn=nqn.s,hostnqn=nqn.h,dhchap_secret=DHHC-1:00:a:"
+                ",ctrl_loss_tmo=-1,nr_io_queues=4,hdr_digest,data_digest,nqn=nqn.s,hostnqn=nqn.h,dhchap_secret=DHHC-1:00:a:"
             ),
             "{text}"
         );
         access.subnqn = "nqn.s,traddr=::2".parse().unwrap();
-        assert!(access.options(address, None).is_err());
+        assert!(access.options(address, None, Digests::NONE).is_err());
     }
 
     #[test]

@@ -41,6 +41,7 @@ use weft_auth::TlsPsk;
 use weft_proto::fabrics::TransportType;
 use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
+use weft_proto::tcp::Digests;
 
 use record::Record;
 pub use repair::Repairer;
@@ -76,6 +77,12 @@ pub struct Target {
     /// Whether the subsystem is a snapshot. The kernel's NVMe host learns that by itself, and a loop device does not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_read_only: bool,
+    /// The digests of paths without TLS, if an operator has chosen them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub digests: Option<Digests>,
+    /// Whether programs use the device itself, and no file system of this machine.
+    #[serde(skip)]
+    pub is_raw: bool,
 }
 
 /// Linux refuses two identifiers for one host NQN, so the identifier follows from the NQN.
@@ -98,6 +105,11 @@ pub enum Method {
 trait Connector {
     /// Opens the paths that are missing. The device may appear later.
     fn connect(&self, target: &Target, tls_key: Option<&TlsPsk>) -> anyhow::Result<()>;
+
+    /// Returns the digests of a new connection for which no operator has chosen any.
+    fn default_digests(&self, _: &Target) -> Digests {
+        Digests::ALL
+    }
 
     /// Returns the subsystem's block device, if this connector has one.
     fn device(&self, subnqn: &Nqn) -> Option<PathBuf>;
@@ -303,7 +315,15 @@ impl Host {
         let _lock = record.lock()?;
         fs::write(record.name_file(), volume).context("cannot record the connection")?;
         let open = kernel::addresses(&kernel::controllers(&target.subnqn));
+        if connector.device(&target.subnqn).is_none() {
+            record.set_digests(
+                target
+                    .digests
+                    .unwrap_or_else(|| connector.default_digests(target)),
+            )?;
+        }
         let target = Target {
+            digests: Some(record.digests()),
             addresses: paths::choose(&target.subnqn, &target.addresses, &open),
             ..target.clone()
         };
@@ -315,6 +335,19 @@ impl Host {
         wait_for("the device to appear", || {
             Ok(connector.device(&target.subnqn).filter(|device| device.exists()))
         })
+    }
+
+    /// Checks that a volume is not connected with other digests than those `wanted`.
+    ///
+    /// # Errors
+    /// They say how to change the digests.
+    pub fn check_digests(&self, volume: &str, wanted: Option<Digests>) -> anyhow::Result<()> {
+        ensure!(
+            self.device(volume).is_none()
+                || wanted.is_none_or(|wanted| wanted == self.record(volume).digests()),
+            "{volume} is connected with other digests; unmount or unmap it before you change --digests"
+        );
+        Ok(())
     }
 
     /// Returns the block device of a connected volume.
@@ -413,6 +446,20 @@ impl Host {
                 .try_for_each(|connector| connector.disconnect(&subnqn))?;
         }
         record.remove()
+    }
+
+    /// Notes the options with which a volume has been mounted, until the volume is disconnected.
+    ///
+    /// # Errors
+    /// The note cannot be written.
+    pub fn note_mount_options(&self, volume: &str, options: &str) -> anyhow::Result<()> {
+        fs::write(self.record(volume).options_file(), options).context("cannot record the mount's options")
+    }
+
+    /// Returns what [`Self::note_mount_options`] has noted.
+    #[must_use]
+    pub fn mount_options(&self, volume: &str) -> Option<String> {
+        fs::read_to_string(self.record(volume).options_file()).ok()
     }
 
     /// Notes where a volume is about to be mounted. The note lasts until the volume is disconnected.

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use weft_proto::nqn::Nqn;
+use weft_proto::tcp::Digests;
 
 use crate::mounts;
 
@@ -44,6 +45,17 @@ impl Record {
         fs::write(self.0.with_extension("paths"), text).context("cannot record the volume's paths")
     }
 
+    /// Returns the digests with which the volume was connected. All its paths have the same.
+    pub(crate) fn digests(&self) -> Digests {
+        let text = fs::read(self.0.with_extension("digests")).unwrap_or_default();
+        serde_json::from_slice(&text).unwrap_or(Digests::NONE)
+    }
+
+    pub(crate) fn set_digests(&self, digests: Digests) -> anyhow::Result<()> {
+        fs::write(self.0.with_extension("digests"), serde_json::to_vec(&digests)?)
+            .context("cannot record the volume's digests")
+    }
+
     /// Has the name under which the volume was connected. Release 0.1 did not write it.
     pub(crate) fn name_file(&self) -> PathBuf {
         self.0.with_extension("name")
@@ -69,6 +81,10 @@ impl Record {
         self.0.with_extension("user")
     }
 
+    pub(crate) fn options_file(&self) -> PathBuf {
+        self.0.with_extension("options")
+    }
+
     pub(crate) fn log_file(&self) -> PathBuf {
         self.0.with_extension("paths.log")
     }
@@ -78,8 +94,10 @@ impl Record {
             self.name_file(),
             self.host_file(),
             self.user_file(),
+            self.options_file(),
             self.log_file(),
             self.0.with_extension("paths"),
+            self.0.with_extension("digests"),
         ] {
             mounts::remove(&file)?;
         }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use weft_proto::nqn::Nqn;
+use weft_proto::tcp::Digests;
 
 use crate::kernel::{self, Access, Controller};
 use crate::paths::{self, Listing};
@@ -93,17 +94,23 @@ fn repair(record: &Record, subnqn: &Nqn, listing: &mut Listing) -> anyhow::Resul
         &first.access()?,
         &kernel::unopened(&controllers, &wanted),
         io_queues,
+        record.digests(),
     );
     delete_surplus(subnqn, listed, &wanted)?;
     added
 }
 
-fn add(access: &Access, addresses: &[SocketAddr], io_queues: Option<u16>) -> anyhow::Result<()> {
+fn add(
+    access: &Access,
+    addresses: &[SocketAddr],
+    io_queues: Option<u16>,
+    digests: Digests,
+) -> anyhow::Result<()> {
     let mut result = Ok(());
     for address in addresses {
         match access
             .probe(*address)
-            .and_then(|()| access.open(*address, io_queues))
+            .and_then(|()| access.open(*address, io_queues, digests))
         {
             Ok(()) => tracing::info!(subnqn = %access.subnqn, %address, "path added"),
             Err(error) => result = result.and(Err(error)),

@@ -19,6 +19,7 @@ use weft_common::supervisor;
 use weft_incarnation::forwarding::COMMAND_QUIESCE;
 use weft_initiator::{ConnectOptions, HostIdentity, Multipath, MultipathOptions, PathState};
 use weft_proto::nvme::log::AnaState;
+use weft_proto::tcp::Digests;
 use weft_state::secrets::SecretSet;
 use weft_target::reservation::table::Notice;
 use weft_target::vfio_user::{self, Doorbells};
@@ -114,6 +115,8 @@ impl Attachment {
             command_timeout: COMMAND_TIMEOUT,
             keyring: Some(credentials.keyring()),
             dialer: Some(credentials.clone()),
+            // The servers copy a guest's data before they submit it, so a guest that changes its buffer causes no mismatch.
+            digests: record.digests.unwrap_or(Digests::ALL),
             rdma: weft_rdma::Verbs::for_transport(record.transport),
             ..ConnectOptions::new(first, record.subnqn.clone(), host)
         };
@@ -180,12 +183,14 @@ impl Attachment {
                 old.protocol,
                 old.map_doorbells,
                 old.transport,
+                old.digests.unwrap_or(Digests::ALL),
                 &old.host
             ) == (
                 new.uuid,
                 new.protocol,
                 new.map_doorbells,
                 new.transport,
+                new.digests.or(old.digests).unwrap_or(Digests::ALL),
                 &new.host
             ),
             "{} serves volume {} over {}, with other settings; detach it first",
@@ -195,6 +200,7 @@ impl Attachment {
         );
         self.record.replace(Record {
             size_bytes: old.size_bytes,
+            digests: old.digests,
             ..new
         });
         // An attachment without paths is waiting after a restart, and chooses its paths when that wait ends.
