@@ -455,6 +455,14 @@ groups:
         annotations:
           summary: "drive {{ $labels.subject }} cannot take its configured class"
           runbook: "docs/operating/alerts.md#weftdriveclassrefused"
+      - alert: WeftLunUnreserved
+        expr: "max by (subject) (weft_health_check{code=\"drive_unreserved\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "other servers can write the LUN of drive {{ $labels.subject }}"
+          runbook: "docs/operating/alerts.md#weftlununreserved"
       - alert: WeftDiskShared
         expr: "max by (subject) (weft_health_check{code=\"drive_disk_shared\"})"
         for: 5m

@@ -8,7 +8,7 @@
  * @typedef {{status: string, checks: Check[]}} Health
  * @typedef {{name: string | null, ec: string, usable_bytes: number, stored_bytes: number | null,
  *   outage_bytes: number | null, rebuild_room_bytes: number | null,
- *   free_for_hosts_bytes: number, too_few_domains: string | null, tiers?: Tiers,
+ *   free_for_hosts_bytes: number, guaranteed_bytes: number, too_few_domains: string | null, tiers?: Tiers,
  *   dedup?: {shared_bytes: number, store_bytes: number, saved_bytes: number}}} Capacity
  * @typedef {{fast_pool: string, fast_percent: number, host_written_bytes: number, fast_written_bytes: number,
  *   capacity_written_bytes: number}} Tiers
@@ -32,7 +32,7 @@
  * @typedef {{name: string, uuid: string, state: string, health: string | null, failures_to_spare: number | null, pool: string,
  *   ec: string, size_bytes: number, stored_bytes: number | null, owner: string | null, subnqn: string,
  *   allowed_hosts: string[], connected_hosts: {host: string, nodes: string[]}[], snapshots: number,
- *   clone_of: string | null, encrypted: boolean, compression: string, io: Io | null, qos: Limits, labels: Record<string, string>,
+ *   clone_of: string | null, guarantee?: boolean, encrypted: boolean, compression: string, io: Io | null, qos: Limits, labels: Record<string, string>,
  *   fast_pool: string | null, moving_from: string | null, may_fail: {intact: Failures, served: Failures} | null,
  *   protection: Protection | null}} Volume
  * @typedef {{name: string, created_at: number, exclusive_bytes: number | null, clones: string[], holds: string[],

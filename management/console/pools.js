@@ -27,6 +27,7 @@ export function capacity(pool) {
     h("div", { class: "figure" }, `${bytes(pool.free_for_hosts_bytes)} free`),
     fill(pool),
     muted(`${bytes(pool.stored_bytes)} stored of ${bytes(pool.usable_bytes)}`),
+    pool.guaranteed_bytes > 0 && muted(`${bytes(pool.guaranteed_bytes)} set aside for guaranteed volumes`),
     muted(`With a server down: ${bytes(pool.outage_bytes)}. Rebuild room: ${bytes(pool.rebuild_room_bytes)}`),
     pool.tiers && muted(describeTiers(pool.tiers)),
     pool.dedup && muted(`De-duplication saves ${bytes(pool.dedup.saved_bytes)}: ${bytes(pool.dedup.shared_bytes)} of shared blocks take ${bytes(pool.dedup.store_bytes)}`));

@@ -70,11 +70,12 @@ function attach({ name }) {
   const fields = [
     field("Host NQN", input("host"), "On Linux it is in /etc/nvme/hostnqn."),
     field("Host addresses", input("from", { required: false }), "Only for a kernel without NVMe authentication, such as Debian 12's. Otherwise the host gets a secret."),
+    checkbox("shared", "Share the volume with its other hosts. That destroys a file system that is not made for sharing."),
   ];
   ask(`Attach ${name} to a host`, fields, "Attach", async (value) => {
     const from = value("from").split(/[\s,]+/).filter(Boolean);
     /** @type {{commands: string[]}} */
-    const { commands } = await call("POST", path`/volumes/${name}/hosts`, { host: value("host"), from });
+    const { commands } = await call("POST", path`/volumes/${name}/hosts`, { host: value("host"), from, shared: Boolean(value("shared")) });
     tell(`Volume ${name} is attached`, paragraph("Run these commands on the host, as root:"), h("pre", {}, commands.join("\n")));
   });
 }
@@ -111,6 +112,7 @@ function storageCard(volume) {
   return card("Storage", facts([
     ["Size", `${bytes(volume.size_bytes)}, of which ${bytes(volume.stored_bytes)} are stored`],
     ["Pool", span(link("pool", volume.pool), `, ${volume.ec}`)],
+    ["Space", volume.guarantee ? "guaranteed" : "thin"],
     ["Fast pool", volume.fast_pool && link("pool", volume.fast_pool)],
     ["Moving from pool", volume.moving_from && link("pool", volume.moving_from)],
     ["Failures to spare", String(volume.failures_to_spare ?? "–")],

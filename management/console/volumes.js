@@ -39,7 +39,8 @@ export function stateBadge(volume) {
 function create(status) {
   ask("Create a volume", [
     field("Name", input("name"), NAME_HELP),
-    field("Size", input("size", { required: true, placeholder: "100GiB" }), "Volumes are thin: only what is written takes space."),
+    field("Size", input("size", { required: true, placeholder: "100GiB" }), "Only what is written takes space, unless the space is guaranteed."),
+    field("Space", select("guarantee", [["", "Thin"], ["on", "Guaranteed"]]), "Writes to a guaranteed volume succeed even if other volumes fill the pool."),
     poolField(status),
     field("Erasure code", input("ec", { placeholder: "As the pool" }), "Data and parity shards, such as 2+1 or 4+2."),
     field("Compression", select("compression", [["", "As the pool"], ...CODECS])),
@@ -53,6 +54,7 @@ function create(status) {
       ec: value("ec").replaceAll(" ", "") || null,
       compression: value("compression") || null,
       encrypt: value("encrypt") === "on",
+      guarantee: value("guarantee") === "on" || null,
       labels: parseLabels(value("labels")),
     });
     location.hash = href("volumes", value("name"));

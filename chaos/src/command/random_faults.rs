@@ -254,7 +254,7 @@ fn create_volumes(agents: &Agents, may_compress: bool) -> anyhow::Result<Vec<Vol
         let mut subnqn = None;
         for number in clients::hosts(index) {
             let host = clients::host_nqn(number).to_string();
-            let attached = agents.weft_json(&["volume", "attach", &name, "--host", &host])?;
+            let attached = agents.weft_json(&["volume", "attach", &name, "--host", &host, "--shared"])?;
             if attached["proof"] == "secret" {
                 let shown = agents.weft_json(&["host", "secret", "show", &host])?;
                 clients::set_secret(

@@ -39,6 +39,7 @@ pub(super) fn attach_hosts(observer: &Observer, name: &str, index: u16) -> anyho
     for host in clients::hosts(index) {
         let spec = HostSpec {
             authentication: Authentication::Declined,
+            shared: Some(true),
             ..HostSpec::from(&clients::host_nqn(host))
         };
         observer.block_on(observer.client.attach_host(name, spec))?;

@@ -236,3 +236,14 @@ tests:
           - exp_labels: { subject: d1, severity: warning }
             exp_annotations: { summary: "drive d1 shares its disk with another drive", runbook: "docs/operating/alerts.md#weftdiskshared" }
       - { alertname: WeftDiskShared, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="drive_unreserved", severity="warning", subject="d1"}', values: '1x8 stale' }
+    alert_rule_test:
+      - alertname: WeftLunUnreserved
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: d1, severity: warning }
+            exp_annotations: { summary: "other servers can write the LUN of drive d1", runbook: "docs/operating/alerts.md#weftlununreserved" }
+      - { alertname: WeftLunUnreserved, eval_time: 20m, exp_alerts: [] }

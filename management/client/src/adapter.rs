@@ -8,7 +8,7 @@ mod secrets;
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use weft_proto::fabrics::TransportType;
 use weft_proto::id::{ClusterId, HostId};
 use weft_proto::nqn::Nqn;
@@ -18,7 +18,7 @@ use weft_state::secrets::{Holder, SecretChange, SecretSet};
 use weft_state::{ClusterMap, Feature};
 
 use crate::cluster::cluster_id;
-use crate::guest::{check_no_other_guest, node_at};
+use crate::guest::node_at;
 use crate::owners::Owners;
 use crate::volume::volume_named;
 use crate::{Client, Error, Result, validate};
@@ -26,11 +26,8 @@ pub use attach::{AdapterAttachment, AdapterDetachment, AdapterSocket};
 pub use handle::AdapterHandle;
 pub use registry::{AdapterInfo, AdapterSocketInfo, RemovedAdapter};
 
-/// How long an attach waits for a simultaneous one to give up.
-const RIVAL_WAIT: Duration = Duration::from_secs(2);
-
-/// How long an adapter must stay unconnected to lose its access to another guest.
-const CONNECT_WAIT: Duration = Duration::from_secs(1);
+/// How long an adapter or an agent must stay without its guest to lose its access to another guest.
+pub(crate) const CONNECT_WAIT: Duration = Duration::from_secs(1);
 
 /// One socket of one adapter.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -146,14 +143,13 @@ impl Client {
             self.wait_for_withdrawal(&map, volume).await?;
         }
         if !was_allowed && !spec.shared {
-            check_no_other_guest(self, &map, volume, None).await?;
             self.check_may_secure(&map)?;
-            for former in self.revoke_idle_adapters(&map, volume).await? {
+            for former in self.make_way_for_guest(&map, volume, &host).await? {
                 warnings.push(format!("{former} was not connected, and has lost its access"));
             }
         }
         let secrets = if map.security.is_open() {
-            self.allow_host(volume, &host).await?;
+            self.allow_host(&map, volume, &host, spec.shared).await?;
             SecretSet::new()
         } else if was_allowed && !map.has_secrets(&host) {
             // Secrets that the adapter did not get would lock a running guest out.
@@ -168,6 +164,7 @@ impl Client {
                 volume,
                 &host,
                 spec.tls && spec.transport.is_tcp() && !was_allowed,
+                spec.shared,
             )
             .await?
         };
@@ -179,12 +176,9 @@ impl Client {
                 "the existing attachment has no TLS; `weft adapter secure` adds TLS".to_owned()
             });
         }
-        if !was_allowed
-            && !spec.shared
-            && let Err(error) = self.confirm_only_guest(volume, &host).await
-        {
-            self.disallow_adapter(volume.uuid, spec).await?;
-            return Err(error);
+        if !was_allowed {
+            self.confirm_writer(&map, volume, &host, Some(spec.shared))
+                .await?;
         }
         Ok(AdapterAccess {
             volume: volume.clone(),
@@ -196,23 +190,6 @@ impl Client {
             was_allowed,
             warnings,
         })
-    }
-
-    /// Checks that no other guest has come at the same time as `host`, which has been allowed. Of two attaches at least one
-    /// sees the other. That with the higher NQN gives up at once, so the other can wait for it.
-    async fn confirm_only_guest(&self, volume: &Volume, host: &Nqn) -> Result<()> {
-        let started = Instant::now();
-        loop {
-            let map = self.map().await?;
-            let volume = volume_named(&map, &volume.name)?;
-            match adapter_hosts(&map, volume).find(|other| *other != host) {
-                None if volume.allowed_hosts.contains(host) => {
-                    return check_no_other_guest(self, &map, volume, None).await;
-                }
-                Some(other) if other > host && started.elapsed() < RIVAL_WAIT => sleep(RIVAL_WAIT / 20).await,
-                _ => return Err(attached_meanwhile(&volume.name)),
-            }
-        }
     }
 
     /// Takes an adapter's access to the volume with this UUID away. Returns its host NQN if it had any.
@@ -284,7 +261,7 @@ impl Client {
 }
 
 /// Returns the attachments of adapters that may use `volume`, in ascending order.
-pub(crate) fn adapter_hosts<'a>(map: &'a ClusterMap, volume: &'a Volume) -> impl Iterator<Item = &'a Nqn> {
+fn adapter_hosts<'a>(map: &'a ClusterMap, volume: &'a Volume) -> impl Iterator<Item = &'a Nqn> {
     let hosts = volume.allowed_hosts.iter();
     hosts.filter(|host| matches!(map.host_kind(host), HostKind::Adapter(_)))
 }

@@ -242,6 +242,9 @@ pub struct Record {
     /// The transport over which `addresses` are reached.
     #[serde(default, skip_serializing_if = "TransportType::is_tcp")]
     pub transport: TransportType,
+    /// The digests of paths without TLS, if an operator has chosen them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub digests: Option<weft_proto::tcp::Digests>,
     /// The addresses of all nodes that present the volume.
     pub addresses: Vec<SocketAddr>,
     /// The member of `addresses` that is on the adapter's own server.

@@ -90,6 +90,8 @@ pub struct PoolStatus {
     pub allocatable_bytes: u64,
     /// Host data that can still be added.
     pub free_for_hosts_bytes: u64,
+    /// Host data for which guaranteed volumes have space set aside, and which they have not stored yet.
+    pub guaranteed_bytes: u64,
     /// Space that was freed and cannot be reused until its last writer is fenced.
     pub quarantined_bytes: u64,
     /// Space reserved for compaction, takeovers and checkpoints, and below level 7 for rebuilds.
@@ -250,6 +252,7 @@ impl PoolStatus {
             free_bytes: space.free_mib << 20,
             allocatable_bytes: space.free_reach_mib << 20,
             free_for_hosts_bytes: capacity.map_or(without_parity, |capacity| capacity.free_bytes),
+            guaranteed_bytes: capacity.map_or(0, |capacity| capacity.guaranteed_bytes),
             quarantined_bytes: space.quarantined_mib << 20,
             reserved_bytes: space.reserve_mib() << 20,
             usable_bytes: capacity.map_or(space.usable_bytes(), |capacity| capacity.total_bytes),

@@ -38,6 +38,8 @@ pub struct DriveSpec {
     pub indirection_unit: Option<IndirectionUnit>,
     /// Whether to overwrite a drive that holds data or the label of another cluster.
     pub force: bool,
+    /// Whether to accept an iSCSI LUN that cannot be reserved.
+    pub allow_unreserved: bool,
     /// The DH-HMAC-CHAP secrets of an external target. Not needed if another drive of the same subsystem has them.
     pub secrets: SecretSet,
 }
@@ -53,6 +55,7 @@ impl DriveSpec {
             detects_class: true,
             indirection_unit: None,
             force: false,
+            allow_unreserved: false,
             secrets: SecretSet::new(),
         }
     }
@@ -362,6 +365,7 @@ impl Client {
             detect_class: spec.detects_class && spec.class == DriveClass::Tlc,
             indirection_unit_bytes: spec.indirection_unit.map_or(0, IndirectionUnit::bytes),
             force: spec.force,
+            allow_unreserved: spec.allow_unreserved,
             source: Some(source),
         };
         let add = async { agent::reply(agent, self.admin(agent).await?.add_drive(request).await) };

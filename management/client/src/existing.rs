@@ -139,15 +139,15 @@ fn compare_volume(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> Resul
     }
     let geometry = volume.next_geometry.unwrap_or(volume.geometry);
     let compression = volume.services.compression;
-    let is_encrypted = |is_on| if is_on { "on" } else { "off" };
+    let switch = |is_on| if is_on { "on" } else { "off" };
     let mut differences = vec![
         difference("size", &sizes[0], &sizes[1]),
         difference("pool", &view::pool_name(map, volume.pool), &spec.pool),
         difference("erasure code", geometry, spec.geometry.unwrap_or(geometry)),
         difference(
             "encryption",
-            is_encrypted(volume.services.key.is_some()),
-            is_encrypted(spec.encrypt),
+            switch(volume.services.key.is_some()),
+            switch(spec.encrypt),
         ),
         difference(
             "compression",
@@ -158,6 +158,11 @@ fn compare_volume(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> Resul
             "list of filters",
             weft_proto::filter::format(&volume.services.filters),
             weft_proto::filter::format(&spec.filters),
+        ),
+        difference(
+            "guarantee",
+            switch(volume.is_guaranteed()),
+            switch(spec.extra.guarantee.unwrap_or(volume.is_guaranteed())),
         ),
         difference("block size", volume.block_bytes, spec.block_bytes),
     ];

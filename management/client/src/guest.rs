@@ -1,21 +1,29 @@
 //! Access to volumes for virtual machines, through an emulated NVMe controller on a vfio-user socket.
 //!
-//! All guests of a volume share one host NQN ([`view::guest_nqn_of`]), whichever nodes they run on.
+//! The guests of each node have their own host NQN, so the state machine knows which node may serve a volume. Guests that were
+//! attached below level 9 share one name for each volume instead ([`view::guest_nqn_of`]).
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::Serialize;
+use tokio::time::{Instant, sleep};
 use weft_proto::grpc::admin::{AttachGuestRequest, DetachGuestRequest};
 use weft_proto::nqn::Nqn;
-use weft_state::ClusterMap;
-use weft_state::map::{Node, Volume};
+use weft_state::hosts::{HostKind, guest_of_node};
+use weft_state::map::{Node, NodeState, Volume};
+use weft_state::{ClusterMap, Feature};
 
+use crate::adapter::CONNECT_WAIT;
 use crate::cluster::cluster_id;
 use crate::owners::Owners;
 use crate::volume::volume_named;
 use crate::{Client, Detachment, Error, Result, agent, qemu, validate, view};
+
+/// Within this time the leader declares an agent dead that has stopped replying, also after an election. Guessed.
+const DEATH_WAIT: Duration = Duration::from_secs(10);
 
 /// A guest to attach to a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,7 +35,7 @@ pub struct GuestSpec {
     pub agent: Option<String>,
     /// Whether to map the doorbells into the guest. The agent then polls them, which occupies a CPU core.
     pub map_doorbells: bool,
-    /// Whether to attach even if another node has a guest of the volume.
+    /// Whether the guest may write beside the volume's other hosts and guests.
     pub shared: bool,
 }
 
@@ -65,33 +73,48 @@ impl Client {
     ///
     /// # Errors
     /// `Invalid` for a malformed address or path. `Refused` if the agent cannot create the socket or has a guest of the
-    /// volume at another path, or if another node has one and `shared` is not set.
+    /// volume at another path, or if the volume has another writer and `shared` is not set.
     pub async fn attach_guest(&self, volume: &str, spec: &GuestSpec) -> Result<GuestAttachment> {
         let agent = self.agent_or_first(spec.agent.as_deref())?;
-        let request = AttachGuestRequest {
-            volume: volume.to_owned(),
-            path: validate::path(&spec.socket)?.to_owned(),
-            map_doorbells: spec.map_doorbells,
-        };
+        let path = validate::path(&spec.socket)?.to_owned();
         let qemu = qemu::options(&[&spec.socket], qemu::DEFAULT_MEMORY_MIB)?.arguments;
         let map = self.map().await?;
         let volume = volume_named(&map, volume)?;
-        let host = view::guest_nqn_of(cluster_id(&map)?, volume);
+        let own = node_at(self, &map, agent).await;
+        let common = view::guest_nqn_of(cluster_id(&map)?, volume);
+        let mut host = match own.filter(|_| map.supports(Feature::OneWriter)) {
+            Some(own) => guest_of_node(cluster_id(&map)?, own.id),
+            None => common.clone(),
+        };
+        // A guest that is served already keeps its name.
+        if volume.allowed_hosts.contains(&common)
+            && !volume.allowed_hosts.contains(&host)
+            && self.inspect(agent).await?.guests().contains_key(&volume.name)
+        {
+            host = common.clone();
+        }
         self.wait_for_withdrawal(&map, volume).await?;
         if !spec.shared {
-            let own = node_at(self, &map, agent).await;
-            check_no_other_guest(self, &map, volume, own).await?;
-            self.revoke_idle_adapters(&map, volume).await?;
+            if host == common {
+                check_no_other_guest(self, &map, volume, own).await?;
+            }
+            self.make_way_for_guest(&map, volume, &host).await?;
         }
-        if map.names_presenting_nodes()
-            && let Some(own) = node_at(self, &map, agent).await
-        {
+        if let Some(own) = own.filter(|_| map.names_presenting_nodes()) {
             self.present(&map, volume, own.id).await?;
         }
         let was_allowed = volume.allowed_hosts.contains(&host);
         if !was_allowed {
-            self.allow_host(volume, &host).await?;
+            self.allow_host(&map, volume, &host, spec.shared).await?;
+            self.confirm_writer(&map, volume, &host, Some(spec.shared))
+                .await?;
         }
+        let request = AttachGuestRequest {
+            volume: volume.name.clone(),
+            path,
+            map_doorbells: spec.map_doorbells,
+            has_name_of_node: host != common,
+        };
         let attach = async { agent::reply(agent, self.admin(agent).await?.attach_guest(request).await) };
         if let Err(error) = attach.await {
             // Roll back the access granted above.
@@ -100,8 +123,10 @@ impl Client {
             }
             return Err(error);
         }
+        // The state machine cannot tell two guests with the common name apart.
         if !spec.shared
-            && let Err(error) = self.confirm_only_agent(&volume.name, agent).await
+            && host == common
+            && let Err(error) = check_no_other_guest(self, &map, volume, own).await
         {
             self.detach_guest(&volume.name, &spec.socket, Some(agent)).await?;
             return Err(error);
@@ -114,14 +139,49 @@ impl Client {
         })
     }
 
-    /// Checks that no other guest has come at the same time as that of `agent`, which has its socket.
-    async fn confirm_only_agent(&self, volume: &str, agent: &str) -> Result<()> {
-        let map = self.map().await?;
-        let volume = volume_named(&map, volume)?;
-        if crate::adapter::adapter_hosts(&map, volume).next().is_some() {
-            return Err(crate::adapter::attached_meanwhile(&volume.name));
+    /// Checks that each agent whose guest may write `volume`, except that of `host`, is dead or has no such guest.
+    pub(crate) async fn check_guests_are_gone(
+        &self,
+        map: &ClusterMap,
+        volume: &Volume,
+        host: &Nqn,
+    ) -> Result<()> {
+        let is_guest = |other: &&Nqn| map.host_kind(other) == HostKind::Guest;
+        let guests = Vec::from_iter(volume.other_writers(host).filter(is_guest));
+        if guests.is_empty() {
+            return Ok(());
         }
-        check_no_other_guest(self, &map, volume, node_at(self, &map, agent).await).await
+        let cluster = cluster_id(map)?;
+        let has_common_name = guests.contains(&&view::guest_nqn_of(cluster, volume));
+        let may_have_guest =
+            |node: &Node| has_common_name || guests.contains(&&guest_of_node(cluster, node.id));
+        // A guest that is being attached is allowed a moment before its agent has it.
+        check_no_other_guest(self, map, volume, None).await?;
+        sleep(CONNECT_WAIT).await;
+        let mut silent = check_no_other_guest(self, map, volume, None).await?;
+        let deadline = Instant::now() + DEATH_WAIT;
+        loop {
+            let latest = self.map().await?;
+            let is_up = |node: &Node| {
+                latest
+                    .nodes
+                    .get(&node.id)
+                    .is_some_and(|node| node.state == NodeState::Up)
+            };
+            silent.retain(|node| may_have_guest(node) && is_up(node));
+            let Some(node) = silent.first() else {
+                return Ok(());
+            };
+            if Instant::now() > deadline {
+                let message = format!(
+                    "node {} may have a guest of volume {}: the node is up, but its agent at {} does not reply",
+                    node.name, volume.name, node.control_address
+                );
+                return Err(Error::refused(message)
+                    .with_hint("stop that guest, and detach its NQN with `weft volume detach --host`"));
+            }
+            sleep(CONNECT_WAIT / 4).await;
+        }
     }
 
     /// Removes a guest's drive, and revokes the guest NQN's access unless another node may have a guest of the volume.
@@ -138,12 +198,23 @@ impl Client {
         };
         let map = self.map().await?;
         let volume = volume_named(&map, volume)?;
-        let host = view::guest_nqn_of(cluster_id(&map)?, volume);
+        let cluster = cluster_id(&map)?;
+        let name_of = |node: &Node| {
+            Some(guest_of_node(cluster, node.id)).filter(|name| volume.allowed_hosts.contains(name))
+        };
         let before = Owners::query_all(self, &map).await;
         let own = node_at(self, &map, agent).await;
+        let host = own
+            .and_then(name_of)
+            .unwrap_or_else(|| view::guest_nqn_of(cluster, volume));
         let reply = agent::reply(agent, self.admin(agent).await?.detach_guest(request).await)?;
+        let mut others = locate(self, &map, &volume.name).await;
+        if volume.allowed_hosts.contains(&host) {
+            let has_common_name = own.and_then(name_of).is_none();
+            others.retain(|(node, _)| has_common_name && name_of(node).is_none());
+        }
         // Both sentences are released JSON values.
-        let elsewhere = match locate(self, &map, &volume.name).await.first() {
+        let elsewhere = match others.first() {
             Some((node, Some(socket))) => Some(format!("node {} has a guest of it at {socket}", node.name)),
             Some((node, None)) => Some(format!(
                 "node {} does not say whether it has a guest of it",
@@ -182,31 +253,16 @@ impl Client {
     }
 }
 
-/// What the NQNs of `weft volume mount` and of the CSI driver's nodes begin with.
-const MOUNTING_HOSTS: [&str; 2] = [weft_state::hosts::MOUNT_PREFIX, weft_state::hosts::CSI_PREFIX];
-
-/// Checks that no agent has a guest of `volume`, apart from that of `own`, and that Weft has not mounted it on a host.
-pub(crate) async fn check_no_other_guest(
+/// Checks that no agent has a guest of `volume`, apart from that of `own`. Returns the nodes that did not reply.
+async fn check_no_other_guest<'a>(
     client: &Client,
-    map: &ClusterMap,
+    map: &'a ClusterMap,
     volume: &Volume,
     own: Option<&Node>,
-) -> Result<()> {
-    let has_mounted = |host: &&Nqn| {
-        MOUNTING_HOSTS
-            .iter()
-            .any(|prefix| host.as_str().starts_with(prefix))
-    };
-    if let Some(host) = volume.allowed_hosts.iter().find(has_mounted) {
-        return Err(Error::refused(format!(
-            "host {host} has mounted volume {}, and a guest beside it corrupts a file system that is not made for \
-             sharing",
-            volume.name
-        ))
-        .with_hint("unmount or detach it there first, or use --shared for a cluster file system"));
-    }
+) -> Result<Vec<&'a Node>> {
+    let mut silent = Vec::new();
     for (node, socket) in locate(client, map, &volume.name).await {
-        // An unreachable node does not block the attachment: it may be dead, with its guest restarting here.
+        silent.extend(socket.is_none().then_some(node));
         if let Some(socket) = socket
             && own != Some(node)
         {
@@ -218,7 +274,7 @@ pub(crate) async fn check_no_other_guest(
             .with_hint("detach it there first, or use --shared for a cluster file system"));
         }
     }
-    Ok(())
+    Ok(silent)
 }
 
 /// Returns the node whose agent is at `address`, which may be another name or address than the one it advertises.

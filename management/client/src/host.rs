@@ -11,6 +11,7 @@ use serde::Serialize;
 use weft_proto::fabrics::TransportType;
 use weft_proto::id::{ClusterId, NodeId};
 use weft_proto::nqn::{self, Nqn};
+use weft_proto::tcp::Digests;
 use weft_state::hosts::{HostKind, ProofCommand};
 use weft_state::map::Node;
 use weft_state::map::Volume;
@@ -33,8 +34,11 @@ pub struct HostSpec {
     pub host: Nqn,
     /// How the host is to prove who it is, in a secure cluster.
     pub authentication: Authentication,
-    /// Refuse if another machine has the volume. If two machines ask at the same time, both may be refused.
-    pub is_sole: bool,
+    /// Whether the host may write beside the volume's other hosts. `None` allows that only for a volume of Cinder, whose driver
+    /// of 0.3.0 does not say when it migrates a guest.
+    pub shared: Option<bool>,
+    /// The digests that the host's commands ask for, on paths without TLS.
+    pub digests: Digests,
 }
 
 impl From<&Nqn> for HostSpec {
@@ -42,7 +46,8 @@ impl From<&Nqn> for HostSpec {
         Self {
             host: host.clone(),
             authentication: Authentication::Secret,
-            is_sole: false,
+            shared: Some(false),
+            digests: Digests::ALL,
         }
     }
 }
@@ -94,6 +99,8 @@ pub struct HostAttachment {
     transport: TransportType,
     #[serde(skip)]
     is_issued: bool,
+    #[serde(skip)]
+    digests: Digests,
     /// Commands to run before connecting, which put a TLS key into the kernel's keyring.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub prepare: Vec<String>,
@@ -121,16 +128,28 @@ pub struct HostAttachment {
 impl HostAttachment {
     /// Describes how `host` connects to the subsystem `subnqn`, which belongs to `volume` or to one of the volume's
     /// snapshots. `name` is the name of that volume or snapshot.
-    fn new(map: &ClusterMap, volume: &Volume, name: String, subnqn: Nqn, host: Nqn) -> Result<Self> {
+    fn new(
+        map: &ClusterMap,
+        volume: &Volume,
+        name: String,
+        subnqn: Nqn,
+        host: Nqn,
+        digests: Digests,
+    ) -> Result<Self> {
         let status = map.secrets.get(&Holder::Host(host.clone()));
         let secrets = status
             .map(|status| status.required.kinds.clone())
             .unwrap_or_default();
-        let lines = connect_lines_to(map, volume, &subnqn).into_iter();
+        let digests = if secrets.contains(&Kind::TlsPsk) {
+            Digests::NONE
+        } else {
+            digests
+        };
+        let lines = connect_lines_to(map, volume, &subnqn, digests).into_iter();
         let options = connect_options(&secrets, &host, &subnqn);
         let rdma_addresses = rdma_addresses(map, volume, &host).unwrap_or_default();
         let rdma_line = |address: &SocketAddr| {
-            connect_line(TransportType::Rdma, &address.to_string(), &subnqn) + &options
+            connect_line(TransportType::Rdma, &address.to_string(), &subnqn, digests) + &options
         };
         Ok(Self {
             commands: Vec::new(),
@@ -139,6 +158,7 @@ impl HostAttachment {
             cluster: crate::cluster::cluster_id(map)?,
             transport: TransportType::Tcp,
             is_issued: map.host_record(&host).is_issued,
+            digests,
             connect: lines.map(|line| line + &options).collect(),
             rdma_connect: rdma_addresses.iter().map(rdma_line).collect(),
             rdma_addresses,
@@ -198,6 +218,7 @@ impl HostAttachment {
                 &self.subnqn,
                 &self.host,
                 &self.secrets,
+                self.digests,
             ));
         }
         lines
@@ -235,7 +256,7 @@ impl Client {
     /// detached earlier can no longer change the volume.
     ///
     /// # Errors
-    /// `Invalid` if the NQN has a control character.
+    /// `Invalid` if the NQN has a control character. `Refused` if the volume has another writer, and `host` is not shared.
     pub async fn attach_host(&self, name: &str, host: impl Into<HostSpec>) -> Result<HostAttachment> {
         self.attach(name, host.into()).await
     }
@@ -244,19 +265,9 @@ impl Client {
         let host = parse::nqn(spec.host.as_str()).map_err(Error::invalid)?.public();
         let map = self.map().await?;
         let (volume, snapshot) = Reference::parse(name)?.resolve(&map)?;
-        let check_sole = |found: &Volume| {
-            let mut others = found
-                .allowed_hosts
-                .iter()
-                .filter(|other| other.plain() != host.plain());
-            match others.next().filter(|_| spec.is_sole && snapshot.is_none()) {
-                Some(other) => Err(Error::refused(format!("volume {name} is in use by {other}"))
-                    .with_hint("detach it there first")),
-                None => Ok(()),
-            }
-        };
-        check_sole(volume)?;
+        let shared = spec.shared.or((!volume.is_of_cinder()).then_some(false));
         if snapshot.is_none() {
+            map.check_writer(volume, &host, shared)?;
             self.wait_for_withdrawal(&map, volume).await?;
         }
         let takes_proof = map.issues_proofs() && map.host_kind(&host) == HostKind::Network;
@@ -278,6 +289,7 @@ impl Client {
                 host: host.clone(),
                 proof,
                 operator: None,
+                shared,
             }
             .into(),
             (None, Some(snapshot)) => ServiceCommand::SetSnapshotHost {
@@ -290,29 +302,26 @@ impl Client {
             (None, None) => Command::AllowHost {
                 volume: volume.id,
                 host: host.clone(),
+                shared: map.stated_sharing(shared),
             },
         };
         if takes_proof || snapshot.is_some() || !volume.allowed_hosts.contains(&host) {
             self.propose(command).await?;
         }
+        if snapshot.is_none() && !volume.allowed_hosts.contains(&host) {
+            self.confirm_writer(&map, volume, &host, shared).await?;
+        }
         // A volume operator sees the secrets of only those hosts that have its volumes.
         let mut after = None;
-        if spec.is_sole || !map.security.is_open() {
+        if !map.security.is_open() {
             after = Some(self.map().await.map_err(|error| error.with_detail(APPLIED))?);
         }
         let after = after.as_ref().unwrap_or(&map);
-        // If two hosts have passed the first check, the host that was attached later sees the other host here.
-        if let Some(Err(error)) = after.volumes.get(&volume.id).map(check_sole) {
-            if !volume.allowed_hosts.contains(&host) {
-                self.disallow_host(volume, &host).await?;
-            }
-            return Err(error);
-        }
         let subnqn = match snapshot {
             Some(snapshot) => volume.services.snapshots[&snapshot].subnqn(crate::cluster::cluster_id(&map)?),
             None => volume.subnqn.clone(),
         };
-        let mut attached = HostAttachment::new(after, volume, name.to_owned(), subnqn, host)?;
+        let mut attached = HostAttachment::new(after, volume, name.to_owned(), subnqn, host, spec.digests)?;
         if !attached.secrets.is_empty() {
             let held = self
                 .held_secrets(after, &Holder::Host(attached.host.clone()))
@@ -372,9 +381,19 @@ impl Client {
         volume_named(&self.map().await?, &volume.name).cloned()
     }
 
-    pub(crate) async fn allow_host(&self, volume: &Volume, host: &Nqn) -> Result<()> {
-        let (volume, host) = (volume.id, host.clone());
-        self.propose(Command::AllowHost { volume, host }).await.map(drop)
+    pub(crate) async fn allow_host(
+        &self,
+        map: &ClusterMap,
+        volume: &Volume,
+        host: &Nqn,
+        shared: bool,
+    ) -> Result<()> {
+        let command = Command::AllowHost {
+            volume: volume.id,
+            host: host.clone(),
+            shared: map.stated_sharing(Some(shared)),
+        };
+        self.propose(command).await.map(drop)
     }
 
     pub(crate) async fn disallow_host(&self, volume: &Volume, host: &Nqn) -> Result<()> {
@@ -437,7 +456,7 @@ pub(crate) fn host_access(map: &ClusterMap) -> Vec<HostAccess> {
 /// the server returns, and removing the last path would remove the block device.
 #[must_use]
 pub fn connect_lines(map: &ClusterMap, volume: &Volume) -> Vec<String> {
-    connect_lines_to(map, volume, &volume.subnqn)
+    connect_lines_to(map, volume, &volume.subnqn, Digests::ALL)
 }
 
 /// Returns the nodes that present a volume, the owner first.
@@ -492,7 +511,7 @@ impl Client {
     }
 }
 
-fn connect_lines_to(map: &ClusterMap, volume: &Volume, subnqn: &Nqn) -> Vec<String> {
-    let line = |address| connect_line(TransportType::Tcp, address, subnqn);
+fn connect_lines_to(map: &ClusterMap, volume: &Volume, subnqn: &Nqn, digests: Digests) -> Vec<String> {
+    let line = |address| connect_line(TransportType::Tcp, address, subnqn, digests);
     addresses(map, volume).map(line).collect()
 }

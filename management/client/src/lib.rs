@@ -91,6 +91,7 @@ pub mod view;
 mod volume;
 mod volume_change;
 mod withdrawal;
+mod writers;
 
 pub use adapter::{
     AdapterAccess, AdapterAttachment, AdapterDetachment, AdapterHandle, AdapterInfo, AdapterSocket,

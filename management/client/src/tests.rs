@@ -114,6 +114,7 @@ fn status_has_the_released_json() {
     let pool = json!({
         "name": "default", "ec": "4+2", "domain": "node", "domains": 3, "domains_needed": 6, "raw_bytes": 8 << 20,
         "free_bytes": 4 << 20, "free_in_reach_bytes": 2 << 20, "quarantined_bytes": 1 << 20,
+        "guaranteed_bytes": 0,
         "free_for_hosts_bytes": (space.available_mib(BandPurpose::User) << 20) / 6 * 4,
         "stored_bytes": null, "capacity_ec": "4+2",
         "reserved_bytes": space.reserve_mib() << 20, "usable_bytes": space.usable_bytes(),
@@ -210,8 +211,8 @@ fn connect_lines_start_with_the_owner() {
     assert_eq!(
         connect_lines(&map, &map.volumes[&VolumeId(1)]),
         [
-            format!("nvme connect -t tcp -a ::1 -s 4422 -n {SUBNQN} -k 5 -c 2 -l -1"),
-            format!("nvme connect -t tcp -a 127.0.0.1 -s 4421 -n {SUBNQN} -k 5 -c 2 -l -1"),
+            format!("nvme connect -t tcp -a ::1 -s 4422 -n {SUBNQN} -k 5 -c 2 -l -1 -g -G"),
+            format!("nvme connect -t tcp -a 127.0.0.1 -s 4421 -n {SUBNQN} -k 5 -c 2 -l -1 -g -G"),
         ]
     );
 }

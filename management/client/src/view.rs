@@ -62,7 +62,7 @@ pub fn owner_subnqn(volume_subnqn: &Nqn) -> Nqn {
     nqn(&format!("{volume_subnqn}:owner"))
 }
 
-/// The host NQN of a volume's vfio-user guest, the same on every node and after a rename.
+/// The host NQN of a volume's vfio-user guests that were attached below level 9, the same on every node and after a rename.
 #[must_use]
 pub fn guest_nqn_of(cluster: ClusterId, volume: &Volume) -> Nqn {
     let prefix = volume_subnqn(cluster, "");

@@ -677,16 +677,10 @@ pub(crate) fn volume_named<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Vo
 
 /// Describes the users of a volume that has allowed hosts: hosts by NQN, guests by node and socket.
 async fn users(client: &Client, map: &ClusterMap, volume: &Volume) -> Vec<String> {
-    let guest = cluster_id(map)
-        .ok()
-        .map(|cluster| view::guest_nqn_of(cluster, volume));
-    let mut users: Vec<String> = volume
-        .allowed_hosts
-        .iter()
-        .filter(|host| Some(*host) != guest.as_ref())
-        .map(ToString::to_string)
-        .collect();
-    if guest.is_some_and(|guest| volume.allowed_hosts.contains(&guest)) {
+    let is_guest = |host: &&Nqn| map.host_kind(host) == HostKind::Guest;
+    let (guests, hosts): (Vec<_>, Vec<_>) = volume.allowed_hosts.iter().partition(is_guest);
+    let mut users = Vec::from_iter(hosts.iter().map(ToString::to_string));
+    if !guests.is_empty() {
         for (node, socket) in guest::locate(client, map, &volume.name).await {
             users.push(match socket {
                 Some(socket) => format!("a guest on {} at {socket}", node.name),

@@ -247,6 +247,7 @@ struct Oem {
 struct ChosenProof {
     from: Vec<Network>,
     no_authentication: bool,
+    shared: bool,
 }
 
 #[derive(Deserialize)]
@@ -282,6 +283,7 @@ async fn connect(call: &Call) -> Result<Reply> {
     let spec = HostSpec {
         authentication: chosen
             .map_err(|_| Failure::bad_request("Oem.Weft has either From or NoAuthentication"))?,
+        shared: Some(new.oem.weft.shared),
         ..HostSpec::from(&connection.host)
     };
     let attached = match (volumes::split(&connection.volume), may_write) {

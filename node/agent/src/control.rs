@@ -630,11 +630,12 @@ impl ControlPlane {
             volume,
             path,
             map_doorbells,
+            has_name_of_node,
         } = request;
         let attach = async move |data_plane: Rc<DataPlane>| {
             data_plane
                 .guests()
-                .attach(&volume, path.into(), map_doorbells)
+                .attach(&volume, path.into(), map_doorbells, has_name_of_node)
                 .await
         };
         self.on_data_plane(attach).await?;

@@ -195,6 +195,7 @@ impl Session {
         wanted.agent.clone_from(&args.attachment.agent);
         wanted.no_tls = args.no_tls;
         wanted.transport = args.transport;
+        wanted.digests = args.digests;
         let adapter = self.adapter_of(&args.attachment).await?;
         let mut attached = self.client.attach_to_adapter(&adapter, name, &wanted).await?;
         if args.attachment.at.is_none() {

@@ -11,6 +11,7 @@ use weft_client::{
 };
 use weft_proto::fabrics::TransportType;
 use weft_proto::nqn;
+use weft_proto::tcp::Digests;
 use weft_state::hosts::Network;
 use weft_state::names::shell_word;
 use weft_state::secrets::Holder;
@@ -125,8 +126,13 @@ pub(crate) struct AttachArgs {
     /// or adapter polls the doorbells instead, which occupies one CPU core while the guest runs.
     #[arg(long, requires = "vfio_user", conflicts_with = "vhost_user", group = "guest")]
     pub(crate) map_doorbells: bool,
-    /// Attach even if a guest on another server has the volume, or a host has mounted the volume with Weft. Only for cluster file systems.
-    #[arg(long, requires = "socket", group = "guest")]
+    /// The checksums on NVMe/TCP paths without TLS, in the commands for a host or on an adapter's paths. Give a hypervisor
+    /// `header`, because a guest that changes a buffer during a write gets I/O errors from data digests. Default: all.
+    #[arg(long, value_parser = one_of(Digests::CHOICES))]
+    pub(crate) digests: Option<Digests>,
+    /// Attach even if another host or guest may write the volume. Only for cluster file systems, failover clusters and
+    /// live migrations.
+    #[arg(long)]
     pub(crate) shared: bool,
     /// Attach for a guest that is about to be migrated to this server. Detach the volume on the other server afterwards.
     #[arg(long, requires = "vhost_user", conflicts_with = "vfio_user", group = "guest")]
@@ -165,6 +171,8 @@ impl Session {
                     .await?;
                 let spec = HostSpec {
                     authentication,
+                    shared: Some(args.shared),
+                    digests: args.digests.unwrap_or(Digests::ALL),
                     ..HostSpec::from(&host)
                 };
                 let attached = self.client.attach_host(name, spec.clone()).await?.over(transport);
@@ -183,9 +191,8 @@ impl Session {
                 });
                 self.explain_proof(&attached, &spec.authentication).await?;
             }
-            (None, Some(_)) if args.transport.is_some() => {
-                let message =
-                    "a socket of an agent has no --transport; add --adapter, or leave the option out";
+            (None, Some(_)) if args.transport.is_some() || args.digests.is_some() => {
+                let message = "a socket of an agent has no --transport or --digests; add --adapter, or leave the option out";
                 return Err(Failure::Error(Exit::Usage, message.to_owned()));
             }
             (None, Some(socket)) => {

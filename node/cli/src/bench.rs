@@ -110,7 +110,12 @@ impl Session {
                 .map_err(anyhow::Error::msg)?;
         }
         let mut signals = weft_common::signals::Signals::listen()?;
-        let attached = self.client.attach_host(name, &host).await?;
+        // Without --overwrite it only reads.
+        let spec = weft_client::HostSpec {
+            shared: Some(!args.overwrite),
+            ..(&host).into()
+        };
+        let attached = self.client.attach_host(name, spec).await?;
         let bench = VolumeBench {
             keys: weft_common::secrets::chap_keys(&attached.revealed),
             subnqn: attached.subnqn,

@@ -13,6 +13,7 @@ use weft_common::metrics::{Recorder, describe};
 use weft_common::signals::Signals;
 use weft_common::supervisor;
 use weft_csi::Driver;
+use weft_proto::tcp::Digests;
 
 use super::mount::{ConnectionArgs, host_name};
 use super::values::one_of;
@@ -49,6 +50,10 @@ pub(crate) struct CsiArgs {
     /// For the controller: the transport over which nodes connect the volumes that the controller publishes from now on.
     #[arg(long, default_value = "tcp", value_parser = one_of(super::values::TRANSPORTS))]
     pub(crate) transport: weft_proto::fabrics::TransportType,
+    /// For the node: the checksums on the NVMe/TCP connections of volumes that are staged from now on. Default: all, but
+    /// header for a raw block claim on the kernel's NVMe host.
+    #[arg(long, value_parser = one_of(Digests::CHOICES))]
+    pub(crate) digests: Option<Digests>,
     /// Serve Prometheus metrics at this address, without authentication. Default: no listener.
     #[arg(long, value_name = "IP:PORT", value_parser = listen_address)]
     pub(crate) metrics_listen: Option<SocketAddr>,
@@ -118,6 +123,7 @@ impl Session {
         let driver = Driver {
             name: args.driver_name,
             transport: args.transport,
+            digests: args.digests,
             node_addresses: args.from,
             version: weft_common::version().to_owned(),
             controller: (args.services != Services::Node).then(|| self.client.clone()),

@@ -110,6 +110,9 @@ pub(crate) struct DriveAddArgs {
     /// The unit in which the drive maps its blocks, from 4KiB to 256KiB. Default: the unit that the drive reports.
     #[arg(long, value_name = "SIZE")]
     pub(crate) indirection_unit: Option<weft_proto::media::IndirectionUnit>,
+    /// Accept an iSCSI LUN that cannot be reserved. Let its array admit only this server, because any other could overwrite it.
+    #[arg(long, requires = "path")]
+    pub(crate) allow_unreserved: bool,
     /// Overwrite a drive that is not empty. Destroys file systems, data of other clusters and any other data.
     #[arg(long)]
     pub(crate) force: bool,
@@ -232,6 +235,7 @@ fn spec(args: DriveAddArgs) -> Result<DriveSpec> {
     spec.detects_class = args.class.is_none();
     spec.indirection_unit = args.indirection_unit;
     spec.force = args.force;
+    spec.allow_unreserved = args.allow_unreserved;
     spec.secrets = read_secrets(args.secrets, None)?;
     Ok(spec)
 }

@@ -2,6 +2,7 @@
 
 mod helper;
 mod identity;
+mod lost_writes;
 mod map;
 mod persistent;
 mod secret_file;
@@ -16,13 +17,14 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
 use serde_json::json;
-use weft_client::{HostAttachment, HostSpec};
+use weft_client::HostAttachment;
 use weft_host::format::{self, Finding};
 use weft_host::links::Link;
 use weft_host::superblock::BLOCK_BYTES;
 use weft_host::{Host, Method, Target, check, filesystem, mounts};
 use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
+use weft_proto::tcp::Digests;
 use weft_state::Feature;
 use weft_state::secrets::Kind;
 
@@ -68,6 +70,10 @@ pub(crate) struct MountArgs {
     /// volume is already mounted with, otherwise tcp.
     #[arg(long, value_parser = one_of(TRANSPORTS))]
     pub(crate) transport: Option<TransportType>,
+    /// The checksums on NVMe/TCP paths without TLS. Choose `header` for a file system with the disks of virtual machines.
+    /// Default: those that the volume is already mounted with, otherwise all.
+    #[arg(long, value_parser = one_of(Digests::CHOICES))]
+    pub(crate) digests: Option<Digests>,
     #[command(flatten)]
     pub(crate) connection: ConnectionArgs,
 }
@@ -189,8 +195,9 @@ fn mount_if_needed(
         check::before_writing(device, directory, kind, options)?;
     }
     // With `_netdev`, systemd unmounts the file system before it stops the network and this server's agent.
-    let options = [options, &["_netdev".to_owned()]].concat();
-    filesystem::mount(device, directory, kind, &options, is_read_only)
+    let all = [options, &["_netdev".to_owned()]].concat();
+    filesystem::mount(device, directory, kind, &all, is_read_only)?;
+    host.note_mount_options(volume, &options.join(","))
 }
 
 /// Waits until the device has the size `bytes`, then grows the file system to fill it. A failure only prints a warning.
@@ -222,6 +229,20 @@ struct Mounted {
 }
 
 impl MountArgs {
+    /// Refuses other options than those with which the volume is mounted at the directory.
+    fn check_options(&self, host: &Host, local: &str) -> anyhow::Result<()> {
+        ensure!(
+            self.options.is_empty()
+                || !is_mounted_at(host, local, &self.directory)
+                || host
+                    .mount_options(local)
+                    .is_none_or(|former| former == self.options.join(",")),
+            "the volume is mounted at {} with other options; unmount it first, or run `mount -o remount`",
+            self.directory.display()
+        );
+        Ok(())
+    }
+
     /// Checks `--persistent`, and returns the volume's persistent mount if it has one.
     fn check_persistent(&mut self, local: &str) -> anyhow::Result<Option<Saved>> {
         let saved = persistent::load(local)?;
@@ -263,13 +284,10 @@ impl Session {
             )
             .into());
         }
-        if !args.options.is_empty() && is_mounted_at(&host, local, &args.directory) {
-            eprintln!(
-                "weft: warning: the volume is mounted already, and keeps its options until it is unmounted"
-            );
-        }
+        host.check_digests(local, args.digests)?;
         let saved = args.check_persistent(local)?;
         let host = args.connection.host()?;
+        args.check_options(&host, local)?;
         let name = &args.name;
         let directory = &args.directory;
         let plain = plain_nqn(saved.as_ref().map(|saved| &saved.target))?;
@@ -278,18 +296,25 @@ impl Session {
             .or(saved.as_ref().map(|saved| saved.target.transport));
         let transport = args.transport.or(former).unwrap_or_default();
         let map = self.client.map().await?;
-        let spec = HostSpec {
-            is_sole: true,
-            ..self
-                .host_spec(&map, &host, Some(local), &plain, transport)
-                .await?
-        };
+        let spec = self
+            .host_spec(&map, &host, Some(local), &plain, transport)
+            .await?;
         let nqn = spec.host.public();
         self.client.check_transport(name, &nqn, transport).await?;
+        let is_connected = host.device(local).is_some();
+        if !is_connected {
+            self.client.check_no_namesake(&map, &info.subnqn, &plain).await?;
+        }
         let attached = self.client.attach_host(name, spec.clone()).await?;
-        let mounted = self
-            .connect_and_mount(&host, local, target(attached, &spec.host, transport), &args)
-            .await;
+        if !is_connected {
+            self.detach_own(&info.subnqn, &plain, Some(&nqn)).await?;
+        }
+        let digests = args
+            .digests
+            .or(saved.as_ref().and_then(|saved| saved.target.digests));
+        let target = target(attached, &spec.host, transport)
+            .map(|(target, tls_key)| (Target { digests, ..target }, tls_key));
+        let mounted = self.connect_and_mount(&host, local, target, &args).await;
         // If an earlier mount still exists, the disconnect fails, and this host keeps its access to the volume.
         if mounted.is_err() && host.disconnect(local).is_ok() && saved.is_none() {
             let _ = self.client.detach_host(name, &nqn).await;
@@ -323,6 +348,7 @@ impl Session {
                     state_dir,
                     target,
                     tls_key,
+                    hardware: identity::hardware(),
                 },
             )?;
             if args.persistent {
@@ -333,7 +359,6 @@ impl Session {
         });
         helper::spawn_repairer(&host, local, &args.connection, false)?;
         stored.context("the volume is mounted, but may not be after a reboot")?;
-        self.detach_own(&info.subnqn, &plain, Some(&nqn)).await?;
 
         let result = json!({
             "volume": name, "host": nqn, "device": device, "filesystem": kind,
@@ -461,6 +486,8 @@ fn target(
         dhchap_ctrl_secret: secret(Kind::Controller),
         io_queues: None,
         is_read_only: attached.volume.contains('@'),
+        digests: None,
+        is_raw: false,
     };
     Ok((target, secret(Kind::TlsPsk)))
 }

@@ -32,6 +32,8 @@ pub(crate) struct NewVolumeArgs {
     #[arg(long, value_name = "CODEC", value_parser = one_of(CODECS))]
     compression: Option<Compression>,
     #[command(flatten)]
+    guarantee: GuaranteeArgs,
+    #[command(flatten)]
     labels: LabelArgs,
     #[command(flatten)]
     filters: FilterArgs,
@@ -47,8 +49,24 @@ impl NewVolumeArgs {
         options.encrypt = self.encrypt;
         options.compression = self.compression;
         options.labels.extend(self.labels.label);
+        self.guarantee.set(&mut options.extra);
         options.filters = self.filters.filter;
         options
+    }
+}
+
+/// The option that gives a volume guaranteed space.
+#[derive(Debug, Args)]
+pub(crate) struct GuaranteeArgs {
+    /// Set the volume's whole size aside in its pool, so that its writes succeed even if other volumes fill the pool.
+    /// --guarantee=false makes the volume thin again.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
+    guarantee: Option<bool>,
+}
+
+impl GuaranteeArgs {
+    pub(crate) fn set(&self, extra: &mut ExtraOptions) {
+        extra.guarantee = self.guarantee;
     }
 }
 

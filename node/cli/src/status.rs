@@ -131,6 +131,10 @@ fn pool_lines(pool: &PoolStatus) -> String {
         DomainLevel::Node | DomainLevel::Drive => "capacity with a server down",
     };
     let limits = [
+        (
+            Some(pool.guaranteed_bytes).filter(|bytes| *bytes > 0),
+            "set aside for guarantees",
+        ),
         (pool.quota_bytes, "quota"),
         (pool.rebuild_room_bytes, "rebuild room"),
         (pool.outage_bytes, outage),

@@ -46,6 +46,11 @@ impl Session {
             }
             TrashCommand::Restore { name, new_name } => {
                 let name = client.restore_volume(&name, new_name.as_deref()).await?;
+                if client.volume(&name).await?.info.extra.guarantee == Some(false) {
+                    eprintln!(
+                        "weft: warning: volume {name} has no guaranteed space; `weft volume set {name} --guarantee` needs room"
+                    );
+                }
                 output.one(&json!({ "volume": name }), |_| {
                     format!(
                         "volume {name} restored; allow a host with `weft volume attach {name} --host NQN`\n"

@@ -17,7 +17,7 @@ use weft_state::services::Qos;
 
 use super::attach::{AttachArgs, AttachmentArgs};
 use super::mount::{MapArgs, MountArgs, UnmapArgs, UnmountArgs};
-use super::options::{ConsentArgs, FlattenArgs, warn};
+use super::options::{ConsentArgs, FlattenArgs, GuaranteeArgs, warn};
 use super::output::{or_dash, table};
 use super::salvage::SalvageArgs;
 use super::snapshot::CloneArgs;
@@ -67,7 +67,7 @@ pub(crate) enum VolumeCommand {
         #[arg(long, short = 'l')]
         selector: Option<Selector>,
     },
-    /// Create a thin-provisioned volume.
+    /// Create a volume. It is thin unless it is given --guarantee.
     Create {
         /// Volume name: up to 128 letters, digits, `-`, `_` and `.`.
         name: String,
@@ -95,11 +95,13 @@ pub(crate) enum VolumeCommand {
         #[arg(long, value_name = "CODEC", value_parser = one_of(CODECS))]
         compression: Option<Compression>,
         #[command(flatten)]
+        guarantee: GuaranteeArgs,
+        #[command(flatten)]
         labels: LabelArgs,
         #[command(flatten)]
         filters: crate::filter::FilterArgs,
         /// Succeed if the volume exists with this size, pool, block size, encryption and filters, and with the erasure
-        /// code, compression and labels if they are given.
+        /// code, compression, guarantee and labels if they are given.
         #[arg(long)]
         if_not_exists: bool,
     },
@@ -149,8 +151,8 @@ pub(crate) enum VolumeCommand {
         #[arg(long, value_name = "NODE")]
         to: String,
     },
-    /// Change a volume's pool, erasure code, compression, limits, weight or labels, or remove its pin. Hosts keep using the
-    /// volume.
+    /// Change a volume's pool, erasure code, compression, guarantee, limits, weight or labels, or remove its pin. Hosts keep
+    /// using the volume.
     Set(VolumeSetArgs),
     /// Grow a volume.
     Resize {
@@ -183,7 +185,7 @@ pub(crate) enum VolumeCommand {
 
 /// `weft volume set …`
 #[derive(Debug, Args)]
-#[command(group(clap::ArgGroup::new("change").args(["ec", "pool", "cancel_move", "unpin", "compression", "max_iops", "max_bandwidth", "burst", "weight", "label", "unlabel", "no_flatten"]).required(true).multiple(true)))]
+#[command(group(clap::ArgGroup::new("change").args(["ec", "pool", "cancel_move", "unpin", "compression", "max_iops", "max_bandwidth", "burst", "weight", "label", "unlabel", "no_flatten", "guarantee"]).required(true).multiple(true)))]
 #[command(group(clap::ArgGroup::new("moves_data").args(["ec", "pool", "cancel_move"]).multiple(true)))]
 #[command(mut_arg("wait", |wait| wait.requires("moves_data")))]
 pub(crate) struct VolumeSetArgs {
@@ -219,6 +221,8 @@ pub(crate) struct VolumeSetArgs {
     #[command(flatten)]
     pub(crate) flatten: FlattenArgs,
     #[command(flatten)]
+    pub(crate) guarantee: GuaranteeArgs,
+    #[command(flatten)]
     pub(crate) consent: ConsentArgs,
     #[command(flatten)]
     pub(crate) wait: WaitArgs,
@@ -238,6 +242,7 @@ impl Session {
                 block_bytes,
                 encrypt,
                 compression,
+                guarantee,
                 labels,
                 filters,
                 if_not_exists,
@@ -249,6 +254,7 @@ impl Session {
                 spec.block_bytes = block_bytes;
                 spec.encrypt = encrypt;
                 spec.compression = compression;
+                guarantee.set(&mut spec.extra);
                 spec.labels.extend(labels.label);
                 spec.filters = filters.filter;
                 self.create_volume(&spec, if_not_exists).await?;
@@ -354,7 +360,7 @@ impl Session {
         let changed = args.consent.client(client).change_volume(name, &change).await?;
         self.output.note(&change_text(&change, &changed));
         warn(&changed.warnings);
-        if change.geometry.is_some() || change.pool.is_some() || !change.extra.is_empty() {
+        if change.geometry.is_some() || change.pool.is_some() || change.extra.no_flatten.is_some() {
             self.warn_of_gaps(&changed.volume).await;
         }
         if is_unavailable {
@@ -421,6 +427,7 @@ fn volume_change(args: &VolumeSetArgs) -> VolumeChange {
     change.compression = args.compression;
     change.unpin = args.unpin;
     args.flatten.set(&mut change.extra);
+    args.guarantee.set(&mut change.extra);
     change.qos.max_iops = args.qos.max_iops;
     change.qos.max_bytes_per_second = args.qos.max_bandwidth.map(|mib| mib << 20);
     change.qos.burst_ms = args
@@ -527,6 +534,14 @@ fn change_text(change: &VolumeChange, changed: &ChangedVolume) -> String {
                 "a flattening that runs for another reason goes on until `weft volume flatten {name} --cancel`\n"
             );
         }
+    }
+    if let Some(guarantee) = change.extra.guarantee {
+        let state = if guarantee {
+            "has guaranteed space"
+        } else {
+            "is thin"
+        };
+        text += &format!("volume {name} {state}\n");
     }
     if change.unpin {
         text += &match &changed.unpinned_from {
@@ -695,6 +710,7 @@ fn details_text(details: &VolumeDetails) -> String {
             "shared blocks",
             (info.shared_bytes > 0).then(|| format_bytes(info.shared_bytes)),
         ),
+        ("space", volume.is_guaranteed().then(|| "guaranteed".to_owned())),
         ("fast pool", info.fast_pool.clone()),
         (
             "moving",

@@ -297,6 +297,9 @@ pub struct FabricConfig {
         skip_serializing_if = "fabric::Transport::is_default"
     )]
     pub transport: fabric::Transport,
+    /// Whether this node's connections without TLS or QUIC have header and data digests.
+    #[serde(skip_serializing_if = "Clone::clone")]
+    pub digests: bool,
     /// One or two addresses to which other nodes connect, the preferred address first. The default is `nvme_listen`.
     #[serde(
         deserialize_with = "fabric::address_list",
@@ -320,6 +323,7 @@ impl Default for FabricConfig {
             hand_over: fabric::HandOver::default(),
             data_cpu: None,
             transport: fabric::Transport::default(),
+            digests: true,
             listen: Vec::new(),
             advertise: Vec::new(),
         }
@@ -423,6 +427,7 @@ const KEYS: &[(&str, &[&str])] = &[
             "hand_over",
             "data_cpu",
             "transport",
+            "digests",
             "listen",
             "advertise",
         ],
@@ -733,6 +738,8 @@ mod tests {
         config.engine.cache_mib = 64;
         config.engine.dedup_memory_mib = 4;
         config.engine.defragment = false;
+        config.fabric.digests = false;
+        config.drives[0].allow_unreserved = true;
         config.api.repositories[0].no_encrypt = true;
         config.control_advertise = Some("server1:7420".to_owned());
         let documented: toml::Table = example.parse().unwrap();

@@ -17,6 +17,7 @@ pub(crate) fn commands(map: &ClusterMap) -> anyhow::Result<Vec<Command>> {
         volume,
         host,
         secrets: secrets("first"),
+        shared: None,
     };
     let mut with_controller = secrets("first");
     with_controller.insert(Kind::Controller, Secret::new("DHHC-1:00:second:".to_owned()));

@@ -200,13 +200,28 @@ pub(crate) async fn record(weft: &Path, directory: &Path, subnet: [u8; 3]) -> an
     }
     if level.supports(Feature::HostProofs) {
         // The recording host keeps what it has, which is an address, when it gets its further volumes.
-        agents.weft_ok(&["volume", "create", "hosts", "--size", "1MiB", "--ec", "2+1"])?;
+        agents.weft_ok(&[
+            "volume",
+            "create",
+            "hosts",
+            "--size",
+            "1MiB",
+            "--ec",
+            "2+1",
+            "--guarantee",
+        ])?;
         for (host, options) in [
             (HOSTNQN, &["--from", "127.0.0.0/8"][..]),
             ("nqn.2026-11.org.example:issued", &[]),
             ("nqn.2026-11.org.example:declined", &["--no-authentication"]),
         ] {
-            agents.weft_ok(&[&["volume", "attach", "hosts", "--host", host], options].concat())?;
+            agents.weft_ok(
+                &[
+                    &["volume", "attach", "hosts", "--shared", "--host", host],
+                    options,
+                ]
+                .concat(),
+            )?;
         }
         agents.weft_ok(&["security", "set", "--private-metrics", "on"])?;
     }

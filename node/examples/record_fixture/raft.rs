@@ -246,6 +246,7 @@ impl Driver {
         let allow = Command::AllowHost {
             volume,
             host: host.clone(),
+            shared: map.stated_sharing(Some(true)),
         };
         let detach = Command::Batch(vec![allow, Command::DisallowHost { volume, host }]);
         let setting = PolicySetting::StallTimeoutSeconds;
@@ -480,6 +481,7 @@ impl Driver {
     fn change_protection(&mut self, map: &ClusterMap, volume: &Volume) -> Command {
         let mut chosen = ExtraOptions::default();
         chosen.no_flatten = Some(self.random.random());
+        chosen.guarantee = map.supports(Feature::Guarantees).then(|| self.random.random());
         let geometry = Geometry {
             k: self.random.random_range(1..=4),
             m: self.random.random_range(1..=2),

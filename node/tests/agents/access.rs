@@ -166,7 +166,10 @@ fn a_volume_operator_secures_its_adapters_and_stays_within_its_pools_and_limits(
     assert_eq!(listed.as_array().unwrap().len(), 1);
     assert_eq!(listed[0]["kinds"], json!(["host", "controller", "tls_psk"]));
     connect_as(&agents, "v", &listed[0]["nqn"]).unwrap_err();
-    let attached = run(&agents, &as_tenant(&format!("volume attach v --host {HOSTNQN}")));
+    let attached = run(
+        &agents,
+        &as_tenant(&format!("volume attach v --shared --host {HOSTNQN}")),
+    );
     assert_eq!(attached["secrets"], json!(["host"]));
     expect_refusal(
         &agents,

@@ -279,12 +279,12 @@ pub(crate) fn expect_refusal(agents: &Agents, line: &str, code: i32, text: &str)
     );
 }
 
-/// Lets the test's host use a volume or `VOLUME@SNAPSHOT`, without a proof.
+/// Lets the test's host use a volume or `VOLUME@SNAPSHOT`, without a proof and beside any other host.
 #[track_caller]
 pub(crate) fn attach(agents: &Agents, name: &str) -> Nqn {
     let attached = run(
         agents,
-        &format!("volume attach {name} --host {HOSTNQN} --no-authentication"),
+        &format!("volume attach {name} --host {HOSTNQN} --no-authentication --shared"),
     );
     attached["subnqn"].as_str().unwrap().parse().unwrap()
 }

@@ -130,6 +130,7 @@ fn drives_sockets_and_hosts_stay_within_the_configuration() {
             "volume",
             "attach",
             "v",
+            "--shared",
             "--host",
             HOSTNQN,
             "--from",

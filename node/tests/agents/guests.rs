@@ -69,7 +69,6 @@ fn a_guest_finds_its_volume_after_its_agent_was_killed_until_it_is_detached() {
 /// Attempts of a step that can fail when the machine stalls.
 const ATTEMPTS: usize = 10;
 
-/// What happens when a server comes back after its guest was started on another one.
 #[test]
 fn a_guest_keeps_its_drive_when_it_is_detached_from_another_server() {
     let folder = tempfile::tempdir().unwrap();
@@ -110,30 +109,47 @@ fn a_guest_keeps_its_drive_when_it_is_detached_from_another_server() {
         refused.contains("node n1 has a guest of volume disk"),
         "{refused}"
     );
-    let attach_shared = |agent: usize| {
-        let path = sockets[agent].to_str().unwrap();
-        let to = ["--vfio-user", path, "--agent", &control[agent]];
-        let attach = ["volume", "attach", "disk", "--shared"];
-        agents.weft_ok(&[&attach[..], &to[..]].concat()).unwrap();
-    };
-    let detach = |agent| {
-        let detached = (0..ATTEMPTS).find_map(|_| {
-            let detached = on("detach", agent).unwrap();
-            if detached.to_string().contains("does not say") {
-                attach_shared(agent);
-                return None;
-            }
-            Some(detached)
-        });
-        detached.expect("all agents answer")
-    };
-    attach_shared(1);
-    let detached = detach(0);
-    let reason = detached["kept"].as_str().unwrap();
-    assert!(reason.contains("node n2 has a guest of it"), "{reason}");
+    let second = sockets[1].display();
+    crate::common::run(
+        &agents,
+        &format!(
+            "volume attach disk --shared --vfio-user {second} --agent {}",
+            control[1]
+        ),
+    );
+    let detach = |agent| on("detach", agent).unwrap();
+    assert!(detach(0).get("kept").is_none());
     assert!(!sockets[0].exists() && serves(&sockets[1]));
     let detached = detach(1);
     assert!(detached.get("kept").is_none(), "{detached}");
     let volume = agents.weft_json(&["volume", "show", "disk"]).unwrap();
     assert!(!volume.to_string().contains(":guest"), "{volume}");
+}
+
+#[test]
+fn an_agent_that_returns_does_not_serve_a_guest_that_was_restarted_elsewhere() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut agents = cluster(folder.path(), 3, 128);
+    crate::common::run(&agents, "volume create disk --size 16MiB --ec 2+1");
+    let control = agents.control_addresses();
+    let sockets = ["here", "there"].map(|name| folder.path().join(name));
+    let attach = |at: usize| {
+        format!(
+            "volume attach disk --vfio-user {} --agent {}",
+            sockets[at].display(),
+            control[at + 1]
+        )
+    };
+    crate::common::run(&agents, &attach(0));
+    agents.kill(1).unwrap();
+    crate::common::run(&agents, &attach(1));
+    agents.start(1).unwrap();
+    let persisted = agents.list[1].config.data_dir.join("guests.json");
+    let has_forgotten = |_: &_| std::fs::read_to_string(&persisted).is_ok_and(|text| !text.contains("disk"));
+    agents
+        .wait_until("the agent has dropped its guest", has_forgotten)
+        .unwrap();
+    assert!(!serves(&sockets[0]) && serves(&sockets[1]));
+    crate::common::expect_refusal(&agents, &attach(0), 4, "node n3 has a guest");
+    crate::common::expect_refusal(&agents, "volume attach disk --host nqn.other", 4, "second writer");
 }

@@ -19,6 +19,7 @@ mod csi;
 mod dashboards;
 mod debug_log;
 mod dedup;
+mod digests;
 mod doctor;
 mod drive_check;
 mod drive_faults;

@@ -4,7 +4,10 @@ use std::process::Command;
 
 use serde_json::json;
 
-use crate::common::{agents, attach, cluster, expect_refusal, folder, run, write_keys};
+use crate::common::{
+    agents, attach, cluster, connect, expect_chunk, expect_refusal, folder, on_host, pattern, run,
+    volume_with, write_chunk, write_keys,
+};
 use crate::drive_names::Loop;
 
 #[test]
@@ -147,4 +150,56 @@ fn a_disk_is_one_drive_and_is_neither_imported_nor_overwritten_while_it_is_in_us
             "it is in use by a mounted file system, a volume manager or an agent",
         );
     }
+}
+
+#[test]
+fn a_guaranteed_volume_is_written_whole_after_another_has_filled_the_pool() {
+    let folder = folder();
+    let agents = cluster(folder.path(), 3, 96);
+    expect_refusal(
+        &agents,
+        "volume create huge --size 1GiB --ec 2+1 --guarantee",
+        4,
+        "no room to guarantee 1 GiB",
+    );
+    run(&agents, "volume create kept --size 48MiB --ec 2+1 --guarantee");
+    expect_refusal(
+        &agents,
+        "volume resize kept --size 1GiB",
+        4,
+        "no room to guarantee",
+    );
+    assert_eq!(run(&agents, "status")["pools"][0]["guaranteed_bytes"], 48 << 20);
+    let thin = volume_with(&agents, "thin", "1GiB", "2+1");
+    let kept = attach(&agents, "kept");
+    let chunks = (48 << 20) / pattern(0, 1).len() as u64;
+    on_host(async {
+        let (thin, kept) = (connect(&agents, &thin).await, connect(&agents, &kept).await);
+        let mut chunk = 0;
+        let refusal = loop {
+            match write_chunk(&thin, chunk, 1).await {
+                Ok(()) => chunk += 1,
+                Err(error) => break error,
+            }
+        };
+        assert_eq!(refusal, weft_block::BlockError::CapacityExceeded);
+        for chunk in 0..chunks {
+            write_chunk(&kept, chunk, 1).await.unwrap();
+        }
+        expect_chunk(&kept, chunks - 1, 1).await;
+    });
+    expect_refusal(&agents, "snapshot create kept s", 4, "--guarantee=false");
+    run(
+        &agents,
+        &format!("volume detach kept --host {}", crate::common::HOSTNQN),
+    );
+    run(
+        &agents,
+        &format!("volume export kept {}/kept.raw", folder.path().display()),
+    );
+    assert_eq!(
+        run(&agents, "volume set kept --guarantee=false")["guarantee"],
+        false
+    );
+    run(&agents, "snapshot create kept s");
 }

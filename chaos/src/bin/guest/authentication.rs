@@ -64,7 +64,7 @@ fn secret_files(folder: &Path, [host, controller]: [&str; 2]) -> anyhow::Result<
 /// Attaches the volume, and returns the `nvme connect` command for the first agent, which the guest reaches as 10.0.2.2.
 fn connect_line(agents: &Agents, number: usize) -> anyhow::Result<String> {
     let (nqn, options) = host(number);
-    let attached = agents.weft_json(&["volume", "attach", "disk", "--host", &nqn])?;
+    let attached = agents.weft_json(&["volume", "attach", "disk", "--host", &nqn, "--shared"])?;
     let secrets = agents.weft_json(&["host", "secret", "show", &nqn])?;
     let mut printed = Vec::from_iter(
         attached["connect"]

@@ -29,6 +29,7 @@
 //! - `debian`: the package is installed as the manual says, on several kinds of NVMe drive, which are reset, pulled and reordered.
 //! - `protection`, `frozen-queue`: an agent in a guest has a drive with protection information, and a drive that hangs.
 //! - `local-host`: Linux writes from huge pages to an agent on the same kernel.
+//! - `digests`: Linux writes with digests from a buffer that changes meanwhile.
 //! - `smart`: an agent in a guest reports the SMART data of an NVMe drive.
 //!
 //! `guest PATH-OF-WEFT NAME…` runs only the named tests. `GUEST_KERNEL=6.1` or `6.12` selects an older kernel.
@@ -76,7 +77,7 @@ const GUEST_HOSTNQN: &str = "nqn.2014-08.org.nvmexpress:uuid:6b1f2c3d-0000-4000-
 type Test = fn(&Path) -> anyhow::Result<()>;
 
 /// The name, title and function of each test. The longest tests come first, so that none is left to run alone at the end.
-const TESTS: [(&str, &str, Test); 29] = [
+const TESTS: [(&str, &str, Test); 30] = [
     ("debian", "the package on Debian 12", debian::test),
     ("zns", "ZNS drives with zones of a real size", zoned::zns),
     ("null-blk", "small zones that fill up", zoned::null_blk),
@@ -125,6 +126,7 @@ const TESTS: [(&str, &str, Test); 29] = [
     ),
     ("follow", "a volume that follows its guest", follow::test),
     ("host", "the Linux kernel as a host", linux_is_a_host),
+    ("digests", "a writer that changes its buffer", buffers_change),
     ("tls", "the Linux kernel as a host with TLS", tls::test),
     (
         "protection",
@@ -223,6 +225,14 @@ fn linux_is_a_host(program: &Path) -> anyhow::Result<()> {
             ("DISCOVERY_PORT", &config.discovery_listen.port().to_string()),
         ],
     )
+}
+
+fn buffers_change(program: &Path) -> anyhow::Result<()> {
+    let folder = tempfile::tempdir()?;
+    let agents = cluster(program, folder.path(), 6)?;
+    let subnqn = create_disk(&agents, "64MiB")?;
+    let port = agents.list[0].config.nvme_listen.port().to_string();
+    guest::run("digests.sh", &[("SUBNQN", &subnqn), ("PORT", &port)])
 }
 
 fn nvmet_is_a_drive(program: &Path) -> anyhow::Result<()> {

@@ -116,6 +116,9 @@ struct NewDrive {
     /// Its indirection unit: a power of two. Default: the one that it states.
     indirection_unit_bytes:
         Option<Bounded<{ IndirectionUnit::BLOCK.bytes() }, { IndirectionUnit::MAX.bytes() }>>,
+    /// Accept an iSCSI LUN that cannot be reserved. Let its array admit only this server, because any other could overwrite it.
+    #[serde(default)]
+    allow_unreserved: bool,
     /// Overwrite a drive that is not empty. Destroys its data.
     #[serde(default)]
     force: bool,
@@ -143,6 +146,7 @@ async fn add(call: Call, new: NewDrive) -> Result<Created<DriveInfo>> {
         .indirection_unit_bytes
         .map(|bytes| IndirectionUnit::try_from(bytes.0));
     spec.indirection_unit = unit.transpose().map_err(Failure::conflict)?;
+    spec.allow_unreserved = new.allow_unreserved;
     if new.rdma {
         spec.transport = weft_proto::fabrics::TransportType::Rdma;
     }

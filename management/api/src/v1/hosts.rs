@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use weft_client::{Authentication, GuestAttachment, GuestSpec, HostSpec};
+use weft_proto::tcp::Digests;
 use weft_state::hosts::Network;
 
 use crate::Failure;
@@ -128,6 +129,12 @@ struct NewHost {
     /// In a secure cluster, give the host neither a secret nor addresses, so that any machine can claim its NQN.
     #[serde(default)]
     no_authentication: bool,
+    /// Attach even if another host or guest may write the volume. Only for cluster file systems, failover clusters and live
+    /// migrations.
+    shared: Option<bool>,
+    /// Leave the data digest out of the host's commands, as a hypervisor needs.
+    #[serde(default)]
+    no_data_digest: bool,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -150,6 +157,12 @@ impl NewHost {
         Ok(HostSpec {
             authentication: chosen
                 .map_err(|_| Failure::conflict("give either `from` or `no_authentication`"))?,
+            shared: self.shared,
+            digests: if self.no_data_digest {
+                Digests::HEADER
+            } else {
+                Digests::ALL
+            },
             ..HostSpec::from(&self.host.0)
         })
     }
@@ -172,7 +185,7 @@ struct NewGuest {
     /// Map the doorbells into the guest. The agent then polls them, which occupies a CPU core.
     #[serde(default)]
     map_doorbells: bool,
-    /// Attach even if another node has a guest of the volume. Only for cluster file systems.
+    /// Attach even if another host or guest may write the volume. Only for cluster file systems.
     #[serde(default)]
     shared: bool,
 }

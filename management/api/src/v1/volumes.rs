@@ -271,6 +271,8 @@ macro_rules! with_volume_options {
             encrypt: bool,
             /// The volume's compression. Default: the source's compression, otherwise the pool's.
             compression: Option<$crate::values::Codec>,
+            /// Set the volume's whole size aside in its pool, so that its writes succeed even if other volumes fill the pool.
+            guarantee: Option<bool>,
             /// Filters to add above the source's filters. The first filter is nearest to the host.
             #[serde(default)]
             filters: Vec<$crate::values::Filter>,
@@ -283,6 +285,7 @@ macro_rules! with_volume_options {
                 options.pool = self.pool.clone().map(|pool| pool.0);
                 (options.geometry, options.no_redundancy) = (self.ec.as_ref().map(|ec| ec.0), self.no_redundancy);
                 (options.encrypt, options.compression) = (self.encrypt, self.compression.as_ref().map(|codec| codec.0));
+                options.extra.guarantee = self.guarantee;
                 for filter in &self.filters {
                     options.filters.push(filter.0.parse().map_err(|error: String| Failure::conflict(error))?);
                 }
@@ -367,6 +370,8 @@ struct Change {
     /// Let a clone keep reading from its base, even if the base has less parity, is not encrypted, or stays in the pool
     /// that the clone leaves. Otherwise Weft flattens such a clone in the background.
     no_flatten: Option<bool>,
+    /// Set the volume's whole size aside in its pool, so that its writes succeed even if other volumes fill the pool.
+    guarantee: Option<bool>,
 }
 
 async fn change(call: Call, given: Change) -> Result<Warned<Json<VolumeInfo>>> {
@@ -375,6 +380,7 @@ async fn change(call: Call, given: Change) -> Result<Warned<Json<VolumeInfo>>> {
     change.size_bytes = given.size_bytes.map(|size| size.0);
     change.compression = given.compression.map(|codec| codec.0);
     change.extra.no_flatten = given.no_flatten;
+    change.extra.guarantee = given.guarantee;
     change.qos.max_iops = given.max_iops.map(|limit| limit.0);
     change.qos.max_bytes_per_second = given.max_bytes_per_second.map(|limit| limit.0);
     change.qos.burst_ms = given.burst_ms.map(|burst| burst.0);

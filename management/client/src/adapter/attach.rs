@@ -7,6 +7,7 @@ use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
+use weft_proto::tcp::Digests;
 
 use super::{AdapterHandle, AdapterSpec};
 use crate::adapter_protocol::{AttachmentStatus, Protocol, Record, Request, Status};
@@ -31,6 +32,8 @@ pub struct AdapterSocket {
     pub no_tls: bool,
     /// By default that of the attachment if it exists, and otherwise TCP.
     pub transport: Option<TransportType>,
+    /// The digests of paths without TLS. By default those of the attachment if it exists, and otherwise both.
+    pub digests: Option<Digests>,
 }
 
 impl AdapterSocket {
@@ -45,6 +48,7 @@ impl AdapterSocket {
             agent: None,
             no_tls: false,
             transport: None,
+            digests: None,
         }
     }
 }
@@ -202,6 +206,7 @@ impl Client {
             secrets: access.secrets,
             secrets_are_pending: false,
             transport: spec.transport,
+            digests: wanted.digests,
             addresses: access.addresses,
             local: access.local,
             confined_to: Vec::new(),

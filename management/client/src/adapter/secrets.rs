@@ -90,6 +90,7 @@ impl Client {
         volume: &Volume,
         host: &Nqn,
         tls: bool,
+        shared: bool,
     ) -> Result<SecretSet> {
         self.check_may_secure(map)?;
         let secrets = self.complete_secrets(map, volume, host, tls).await?;
@@ -98,11 +99,12 @@ impl Client {
                 volume: volume.id,
                 host: host.clone(),
                 secrets: secrets.clone(),
+                shared: map.stated_sharing(Some(shared)),
             };
             self.propose(command.into()).await?;
         } else {
             self.add_secrets(host, secrets.clone()).await?;
-            self.allow_host(volume, host).await?;
+            self.allow_host(map, volume, host, shared).await?;
         }
         Ok(secrets)
     }

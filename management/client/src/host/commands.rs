@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use weft_proto::fabrics::TransportType;
 use weft_proto::id::ClusterId;
 use weft_proto::nqn::Nqn;
+use weft_proto::tcp::Digests;
 use weft_state::names::shell_word;
 use weft_state::secrets::{Kind, Kinds, SecretSet};
 
@@ -73,7 +74,20 @@ pub(super) fn insert_key_line(host: &Nqn, subnqn: &Nqn) -> String {
     format!("test -n {} || {check} --insert", key_serial(host, subnqn))
 }
 
-pub(super) fn connect_line(transport: TransportType, address: &str, subnqn: &Nqn) -> String {
+/// Returns those of the two `options` for the header and the data digest that a path over `transport` needs.
+fn digest_options(transport: TransportType, digests: Digests, options: [&str; 2]) -> String {
+    let wanted = options.into_iter().zip([digests.header, digests.data]);
+    wanted
+        .filter_map(|(option, is_wanted)| (is_wanted && transport.is_tcp()).then_some(option))
+        .collect()
+}
+
+pub(super) fn connect_line(
+    transport: TransportType,
+    address: &str,
+    subnqn: &Nqn,
+    digests: Digests,
+) -> String {
     // `nvme connect` takes an IPv6 address without brackets.
     let (host, port) = match address.parse::<SocketAddr>() {
         Ok(address) => (address.ip().to_string(), address.port()),
@@ -81,7 +95,8 @@ pub(super) fn connect_line(transport: TransportType, address: &str, subnqn: &Nqn
     };
     let host = shell_word(&host);
     let subnqn = shell_word(&subnqn.to_string());
-    format!("nvme connect -t {transport} -a {host} -s {port} -n {subnqn} -k 5 -c 2 -l -1")
+    let digests = digest_options(transport, digests, [" -g", " -G"]);
+    format!("nvme connect -t {transport} -a {host} -s {port} -n {subnqn} -k 5 -c 2 -l -1{digests}")
 }
 
 /// Returns the assignments of the secrets' variables.
@@ -135,7 +150,9 @@ pub(super) fn kernel_lines(
     subnqn: &Nqn,
     host: &Nqn,
     kinds: &Kinds,
+    digests: Digests,
 ) -> Vec<String> {
+    let digests = digest_options(transport, digests, [",hdr_digest", ",data_digest"]);
     let mut secrets = "dhchap_secret=$DHCHAP_SECRET".to_owned();
     if kinds.contains(&Kind::Controller) {
         secrets += ",dhchap_ctrl_secret=$DHCHAP_CTRL_SECRET";
@@ -149,7 +166,7 @@ pub(super) fn kernel_lines(
         );
         format!(r#"printf %s "{path},$OPTIONS" > /dev/nvme-fabrics"#)
     };
-    let options = format!(r#"OPTIONS={names}"hostid=$(cat /etc/nvme/hostid),{TIMEOUTS},{secrets}""#);
+    let options = format!(r#"OPTIONS={names}"hostid=$(cat /etc/nvme/hostid),{TIMEOUTS}{digests},{secrets}""#);
     let first = [format!("modprobe nvme-{transport}"), options];
     first
         .into_iter()
@@ -159,14 +176,15 @@ pub(super) fn kernel_lines(
 }
 
 /// Returns a command that replaces each path of `host` to the cluster by one with the secret. Each new path works before
-/// the old one goes, so I/O continues.
+/// the old one goes, so I/O continues. Linux shows a path's data digest only as `stable_writes` of its device.
 pub(super) fn replace_paths(cluster: ClusterId, host: &Nqn) -> String {
     format!(
         r#"(set -e; cd /sys/class/nvme; for old in *; do
   test "$(cat $old/hostnqn 2> /dev/null)" = {host} || continue
   case $(cat $old/subsysnqn) in nqn.2026-11.io.weft:{cluster}:*) ;; *) continue ;; esac
+  digests=; test $(cat $old/transport) != tcp || digests=,hdr_digest$(grep -qs 1 $old/nvme*/queue/stable_writes && echo ,data_digest || true)
   exec 3<> /dev/nvme-fabrics
-  printf %s "transport=$(cat $old/transport),$(sed 's/,src_addr=[^,]*//' $old/address),nqn=$(cat $old/subsysnqn),hostnqn=$(cat $old/hostnqn),hostid=$(cat $old/hostid),nr_io_queues=$(($(cat $old/queue_count) > 1 ? $(cat $old/queue_count) - 1 : 1)),duplicate_connect,{TIMEOUTS},dhchap_secret=$DHCHAP_SECRET" >&3
+  printf %s "transport=$(cat $old/transport),$(sed 's/,src_addr=[^,]*//' $old/address),nqn=$(cat $old/subsysnqn),hostnqn=$(cat $old/hostnqn),hostid=$(cat $old/hostid),nr_io_queues=$(($(cat $old/queue_count) > 1 ? $(cat $old/queue_count) - 1 : 1)),duplicate_connect,{TIMEOUTS}$digests,dhchap_secret=$DHCHAP_SECRET" >&3
   new=nvme$(sed 's/^instance=//; s/,.*//; q' <&3)
   test -e $new/dhchap_secret || {{ echo 1 > $new/delete_controller; echo "this kernel has no NVMe authentication; use --from"; exit 1; }}
   {HIDE_SECRETS}

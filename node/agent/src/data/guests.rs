@@ -24,7 +24,9 @@ use weft_common::config::GuestsConfig;
 use weft_common::data_thread::DataThread;
 use weft_common::guest_socket::{self, SocketFile};
 use weft_proto::id::{ClusterId, HostId, NodeId};
+use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
+use weft_state::hosts::guest_of_node;
 use weft_state::map::Volume;
 use weft_state::security::Phase;
 use weft_target::vfio_user::{Attachment, Doorbells, serve};
@@ -109,13 +111,14 @@ impl Guests {
                 path: socket,
                 map_doorbells,
                 confined,
+                has_name_of_node,
             } = persisted.clone();
             let serving = tokio::task::spawn_local(async move {
                 let mut stopped = stopped;
                 let attachment = tokio::select! {
                     // Also completes when the sender is dropped.
                     _ = &mut stopped => return Ok(()),
-                    attachment = presented.wait(|volume| volume.uuid == uuid, map_doorbells) => attachment,
+                    attachment = presented.wait(|volume| volume.uuid == uuid, map_doorbells, has_name_of_node) => attachment,
                 };
                 // `None` means that the data plane has stopped.
                 let Some((_, attachment)) = attachment else {
@@ -150,8 +153,12 @@ impl Guests {
         volume: &str,
         path: PathBuf,
         map_doorbells: bool,
+        has_name_of_node: bool,
     ) -> anyhow::Result<()> {
-        let (uuid, attachment) = self.presented.attachment(volume, map_doorbells).await?;
+        let (uuid, attachment) = self
+            .presented
+            .attachment(volume, map_doorbells, has_name_of_node)
+            .await?;
         if let Some(guest) = self.guests.borrow().get(&uuid)
             && !guest.serving.is_finished()
         {
@@ -168,6 +175,7 @@ impl Guests {
             path,
             map_doorbells,
             confined,
+            has_name_of_node,
         };
         let (stop, stopped) = oneshot::channel();
         let serving = tokio::task::spawn_local(async move {
@@ -197,7 +205,7 @@ impl Guests {
         }
         ensure!(
             self.guests.borrow().contains_key(&uuid),
-            "volume {volume} was deleted while its guest was being attached"
+            "volume {volume} was deleted or detached while its guest was being attached"
         );
         Ok(())
     }
@@ -280,8 +288,8 @@ impl Guests {
         }
     }
 
-    /// Applies the latest map: stops the guests of deleted volumes, and updates the names of renamed volumes. Returns
-    /// whether the attachments have to be persisted.
+    /// Applies the latest map: stops the guests that have lost their volume or their access, and updates the names of
+    /// renamed volumes. Returns whether the attachments have to be persisted.
     pub(crate) fn follow_map(&self) -> bool {
         let map = self.presented.map.borrow();
         let mut changed = false;
@@ -292,6 +300,15 @@ impl Guests {
                 changed = true;
                 return false;
             };
+            let host = self.presented.guest_nqn(volume, guest.persisted.has_name_of_node);
+            if map.outdated.is_none() && !volume.allowed_hosts.contains(&host) {
+                tracing::info!(
+                    volume = guest.volume,
+                    "the guest has lost its access; guest detached"
+                );
+                changed = true;
+                return false;
+            }
             if guest.volume != volume.name {
                 guest.volume.clone_from(&volume.name);
                 changed = true;
@@ -333,13 +350,22 @@ impl Guests {
 }
 
 impl Presented {
+    fn guest_nqn(&self, volume: &Volume, has_name_of_node: bool) -> Nqn {
+        if has_name_of_node {
+            guest_of_node(self.cluster, self.node)
+        } else {
+            view::guest_nqn_of(self.cluster, volume)
+        }
+    }
+
     /// Waits up to [`PRESENT_TIMEOUT`] until this node presents the volume to its guest.
     async fn attachment(
         &self,
         volume: &str,
         map_doorbells: bool,
+        has_name_of_node: bool,
     ) -> anyhow::Result<(VolumeUuid, PlacedAttachment)> {
-        let presented = self.wait(|known| known.name == volume, map_doorbells);
+        let presented = self.wait(|known| known.name == volume, map_doorbells, has_name_of_node);
         let found = tokio::time::timeout(PRESENT_TIMEOUT, presented).await;
         found.ok().flatten().with_context(|| {
             format!(
@@ -353,6 +379,7 @@ impl Presented {
         &self,
         is_wanted: impl Fn(&Volume) -> bool,
         map_doorbells: bool,
+        has_name_of_node: bool,
     ) -> Option<(VolumeUuid, PlacedAttachment)> {
         let mut map = self.map.clone();
         loop {
@@ -362,7 +389,7 @@ impl Presented {
                 .values()
                 .find(|volume| is_wanted(volume))
                 .cloned();
-            let known = known.map(|known| (view::guest_nqn_of(self.cluster, &known), known));
+            let known = known.map(|known| (self.guest_nqn(&known, has_name_of_node), known));
             let Some((hostnqn, known)) =
                 known.filter(|(hostnqn, known)| known.allowed_hosts.contains(hostnqn))
             else {

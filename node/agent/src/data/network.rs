@@ -74,7 +74,7 @@ impl Network {
     ) -> Rc<Self> {
         let plans = watch::Sender::new(Plans::default());
         let network = Rc::new(Self {
-            dialer: MemberDialer::new(security.clone(), plans.subscribe()),
+            dialer: MemberDialer::new(security.clone(), plans.subscribe(), config.digests),
             node,
             config,
             rdma,

@@ -1,7 +1,7 @@
 //! The persisted guest attachments of this server, which are restored when the agent restarts.
 //!
-//! The file holds desired state: an attachment stays until it is detached, even while this node does not present its
-//! volume.
+//! The file holds desired state: an attachment stays until it is detached or loses its access, even while this node does
+//! not present its volume.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,6 +25,9 @@ pub(crate) struct PersistedGuest {
     /// Whether the socket has to lie under `guests.socket_directories`: it was attached in a secure cluster.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) confined: bool,
+    /// Whether the guest has the host NQN of this node. Below level 9 all guests of a volume have one NQN.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_name_of_node: bool,
 }
 
 /// Attachments by volume name.
@@ -60,6 +63,7 @@ mod tests {
             path: "/run/guest".into(),
             map_doorbells: true,
             confined: true,
+            has_name_of_node: true,
         };
         let guests = PersistedGuests::from([("disk".to_owned(), guest)]);
         write(&file, &guests).unwrap();

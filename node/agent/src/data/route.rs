@@ -232,6 +232,10 @@ impl Route {
     fn options(&self, owner: SocketAddr) -> ConnectOptions {
         let mut options = ConnectOptions::new(owner, self.slot.owner_subnqn.clone(), self.host.clone());
         options.dialer = self.slot.dialer.borrow().clone();
+        options.digests = options
+            .dialer
+            .as_ref()
+            .map_or(options.digests, |dialer| dialer.digests());
         options.kato = self.policy.forward_kato();
         options.connect_timeout = CONNECT_TIMEOUT;
         let secrets = self.slot.secrets.borrow();

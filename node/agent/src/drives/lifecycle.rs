@@ -162,6 +162,8 @@ impl LocalDrives {
             Some((*id, *other))
         };
         report.drives.on_one_disk = active.iter().filter_map(neighbour).collect();
+        let unreserved = active.iter().filter(|(_, local)| local.lacks_reservation());
+        report.drives.unreserved = unreserved.map(|(id, _)| *id).collect();
         report.drives.written_per_day = self.daily_writes.current();
         report.drives.devices = active
             .iter()

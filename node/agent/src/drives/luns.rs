@@ -66,13 +66,7 @@ impl LocalDrive {
                  add --force`",
                 array.target
             ),
-            Reserved::Unsupported => {
-                self.is_unreservable.set(true);
-                tracing::warn!(
-                    drive = %path,
-                    "the LUN cannot be reserved; let the array admit only this server to it"
-                );
-            }
+            Reserved::Unsupported => self.is_unreservable.set(true),
         }
         self.is_reserved.set(true);
         Ok(())
@@ -108,7 +102,24 @@ impl LocalDrive {
             );
         }
         let takes = force && self.may_be_taken(holder.cluster).await;
-        self.reserve_lun(holder, takes.then_some(holder.node)).await
+        self.reserve_lun(holder, takes.then_some(holder.node)).await?;
+        self.expect_reserved(known.is_some())
+    }
+
+    /// Whether another server could write the LUN, and no operator has accepted that.
+    pub(super) fn lacks_reservation(&self) -> bool {
+        self.is_unreservable.get() && !self.entry.allow_unreserved
+    }
+
+    /// Refuses a LUN that lacks a reservation, unless it `is_known` as a drive of the cluster.
+    pub(super) fn expect_reserved(&self, is_known: bool) -> anyhow::Result<()> {
+        ensure!(
+            is_known || !self.lacks_reservation(),
+            "{} is a LUN that cannot be reserved, so another server could overwrite it; use a whole LUN without multipath on \
+             a target with SCSI reservations, or let the array admit only this server and run `weft drive add --allow-unreserved`",
+            self.path.display()
+        );
+        Ok(())
     }
 
     /// Checks that a LUN without reservations keeps the label that took `elapsed` to check and write.

@@ -227,6 +227,7 @@ impl ControlPlane {
                     config.class = class;
                     config.detects_class = false;
                 }
+                config.allow_unreserved |= request.allow_unreserved;
                 config.indirection_unit = given.unit.or(config.indirection_unit);
                 let candidate = Candidate {
                     directories: self.directories_for(&device, &map),

@@ -172,6 +172,7 @@ impl RemoteDrives {
         };
         let mut options = ConnectOptions::new(address, subnqn, host);
         options.dialer = external.is_none().then(|| self.options.network.dialer());
+        options.digests = self.options.network.dialer().digests();
         options.rdma = weft_rdma::Verbs::for_transport(drive.home.transport());
         options.kato = self.options.keep_alive;
         options.distrusts_fua = external.is_some();

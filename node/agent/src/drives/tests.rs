@@ -157,7 +157,16 @@ fn only_the_last_server_to_label_an_unreservable_lun_adds_it() {
     run(&LocalRuntime::new().unwrap(), async {
         let drive = LocalDrive::open(&config, "drive".into()).await.unwrap();
         drive.label(&cluster(), false).await.unwrap();
+        drive.expect_reserved(false).unwrap();
         drive.is_unreservable.set(true);
+        drive.expect_reserved(true).unwrap();
+        assert!(
+            drive
+                .expect_reserved(false)
+                .unwrap_err()
+                .to_string()
+                .contains("--allow-unreserved")
+        );
         let slow = drive.confirm_label(Duration::from_secs(4)).await.unwrap_err();
         assert!(slow.to_string().contains("took 4.0s"), "{slow}");
         drive.confirm_label(Duration::ZERO).await.unwrap();

@@ -49,6 +49,8 @@ weft_proto::metrics! {
         "Data that hosts have stored in a pool, without parity. Only the leader exports this metric.";
     POOL_FREE = "weft_pool_free_bytes", Gauge, "bytes", ["pool"],
         "Data that hosts can still add to a pool, without parity. Only the leader exports this metric.";
+    POOL_GUARANTEED = "weft_pool_guaranteed_bytes", Gauge, "bytes", ["pool"],
+        "Data for which a pool has set space aside, and which guaranteed volumes have not stored yet. Only the leader exports this metric.";
     POOL_OUTAGE = "weft_pool_outage_bytes", Gauge, "bytes", ["pool"],
         "Data that hosts can go on overwriting in a pool while one server is down. Only the leader exports this metric.";
     POOL_REBUILD_ROOM = "weft_pool_rebuild_room_bytes", Gauge, "bytes", ["pool"],
@@ -319,6 +321,7 @@ impl Snapshot {
                 series.add(POOL_TOTAL, &[&pool.name], capacity.total_bytes);
                 series.add(POOL_STORED, &[&pool.name], capacity.stored_bytes);
                 series.add(POOL_FREE, &[&pool.name], capacity.free_bytes);
+                series.add(POOL_GUARANTEED, &[&pool.name], capacity.guaranteed_bytes);
                 series.add(POOL_OUTAGE, &[&pool.name], capacity.outage_bytes.unwrap_or(0));
                 series.add(
                     POOL_REBUILD_ROOM,

@@ -15,6 +15,7 @@ use clap::Subcommand;
 use weft_host::links::{self, Link};
 use weft_host::{Host, Method, Repairer, Target, filesystem};
 
+use super::identity::check_hardware;
 use super::map::{self, SavedMapping};
 use super::persistent::{self, Saved};
 use super::{ConnectionArgs, connect, grow, mount_if_needed, unmount_if_mounted, warn_of_missing_paths};
@@ -126,6 +127,7 @@ fn retry_stop(stop: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
 fn start(name: &str) -> anyhow::Result<()> {
     let (saved, connection) = load(name)?;
     persistent::seal(&saved.directory);
+    check_hardware(saved.hardware.as_deref(), "mount")?;
     let (host, device) = connect_at_boot(name, &connection, &saved.target, saved.tls_key.as_deref())?;
     let kind = filesystem::probe(&device)?;
     let kind = kind.with_context(|| format!("volume {name} has no known file system"))?;
@@ -154,6 +156,7 @@ fn load_mapping(link: &Link) -> anyhow::Result<SavedMapping> {
 
 fn start_map(link: &Link) -> anyhow::Result<()> {
     let saved = load_mapping(link)?;
+    check_hardware(saved.hardware.as_deref(), "map")?;
     let connection = kernel(saved.state_dir);
     let (_, device) = connect_at_boot(link.key(), &connection, &saved.target, saved.tls_key.as_deref())?;
     link.set(&device)

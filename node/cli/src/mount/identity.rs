@@ -26,6 +26,22 @@ pub(super) fn plain_nqn(saved: Option<&Target>) -> anyhow::Result<Nqn> {
     parse::nqn(&format!("{MOUNT_PREFIX}{}:{id:08x}", host_name())).map_err(anyhow::Error::msg)
 }
 
+/// Returns the UUID that the firmware gives this machine. A clone of a virtual machine has the same files, and another UUID.
+pub(super) fn hardware() -> Option<String> {
+    let text = std::fs::read_to_string("/sys/class/dmi/id/product_uuid").ok()?;
+    Some(text.trim().to_owned())
+}
+
+/// Refuses a persistent connection that was stored on the machine with the UUID `stored`, if this is another machine.
+pub(super) fn check_hardware(stored: Option<&str>, command: &str) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        stored.zip(hardware()).is_none_or(|(stored, own)| stored == own),
+        "this connection was stored on another machine, which may still write the volume; if this is no clone, or the \
+         original is gone, repeat `weft volume {command}`"
+    );
+    Ok(())
+}
+
 impl Session {
     /// Returns the strongest identity that works on this machine. The volume that is connected as `local` keeps its NQN.
     pub(super) async fn host_spec(
@@ -43,11 +59,16 @@ impl Session {
         let is_bound = map.issues_proofs() && !is_fuse && !host.can_authenticate(transport);
         let name = match (connected, self.client.presented_credential()) {
             (Some(local), _) => host.host_nqn(local).unwrap_or_else(|| plain.clone()),
-            // So the machine has nothing to store, and each credential creates a host of its own. Each kind of proof has
-            // its name, so that the volumes can change to a secret one by one.
+            // So the machine has nothing to store, and each credential and each clone creates a host of its own. Each
+            // kind of proof has its name, so that the volumes can change to a secret one by one.
             (None, Some(credential)) if !is_plain => plain
                 .with_key(
-                    credential.key().to_token().as_bytes(),
+                    [
+                        credential.key().to_token().as_bytes(),
+                        hardware().unwrap_or_default().as_bytes(),
+                    ]
+                    .concat()
+                    .as_slice(),
                     if is_bound { ":at" } else { "" },
                 )
                 .map_err(anyhow::Error::from)?,

@@ -13,8 +13,10 @@ use weft_host::links::Link;
 use weft_host::{Host, Target, page_cache, users};
 use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
+use weft_proto::tcp::Digests;
 use weft_state::ClusterMap;
 
+use super::lost_writes::LOST_WRITES;
 use super::{
     ConnectionArgs, Unit, check_root, connect, helper, plain_nqn, resolved, target, warn_of_missing_paths,
 };
@@ -48,6 +50,9 @@ pub(crate) struct MapArgs {
     /// Map the volume even if other hosts are attached, as for a live migration. Those hosts keep their access.
     #[arg(long)]
     shared: bool,
+    /// First detach the other machines that have mapped or mounted the volume and are not connected, as after their failure.
+    #[arg(long, conflicts_with = "shared")]
+    take_over: bool,
     /// First unmap another volume that has this device name, and this volume under another name, unless their devices are open.
     #[arg(long)]
     replace: bool,
@@ -62,6 +67,11 @@ pub(crate) struct MapArgs {
     /// volume is already mapped with, otherwise tcp.
     #[arg(long, value_parser = one_of(TRANSPORTS))]
     transport: Option<TransportType>,
+    /// The checksums on NVMe/TCP paths without TLS. With `all` and the kernel's NVMe host, a program or a guest that changes
+    /// a buffer during a write gets I/O errors. Default: those that the volume is already mapped with, otherwise header, or
+    /// all by FUSE.
+    #[arg(long, value_parser = one_of(Digests::CHOICES))]
+    digests: Option<Digests>,
 }
 
 /// `weft volume unmap`
@@ -81,11 +91,16 @@ pub(super) struct SavedMapping {
     pub(super) state_dir: PathBuf,
     pub(super) target: Target,
     pub(super) tls_key: Option<String>,
+    /// The firmware's UUID of the machine that has stored this.
+    #[serde(default)]
+    pub(super) hardware: Option<String>,
 }
 
 impl SavedMapping {
     pub(super) fn load(link: &Link) -> anyhow::Result<Option<Self>> {
-        state_file::read(&Unit::of_mapping(link).file())
+        let mut saved: Option<Self> = state_file::read(&Unit::of_mapping(link).file())?;
+        saved.iter_mut().for_each(|saved| saved.target.is_raw = true);
+        Ok(saved)
     }
 
     pub(super) fn install(&self, link: &Link) -> anyhow::Result<()> {
@@ -264,6 +279,24 @@ impl Session {
         if wanted.hosts.iter().all(|own| own.plain() != plain) {
             drop_outdated_device(&host, &wanted)?;
         }
+        let is_connected = host
+            .name_of(&wanted.subnqn)
+            .is_some_and(|key| host.device(&key).is_some());
+        if is_connected {
+            host.check_digests(link.key(), args.digests)?;
+        } else {
+            host.check_no_other_user(link.key(), &wanted.subnqn)?;
+            self.client
+                .check_no_namesake(&map, &wanted.subnqn, &plain)
+                .await?;
+        }
+        self.check_no_lost_writes(&map, &host, connection, &wanted.subnqn)
+            .await?;
+        if args.take_over && !name.contains('@') {
+            for former in self.client.take_over(name, &plain).await? {
+                eprintln!("weft: warning: {former} was not connected, and has lost its access");
+            }
+        }
         if !conflicts.is_empty() {
             self.replace(&map, &host, &conflicts, &wanted, &args).await?;
         }
@@ -281,6 +314,7 @@ impl Session {
             .or(saved_queues)
             .or(open_queues)
             .unwrap_or(QUEUES_DEFAULT);
+        let digests = args.digests.or(saved.as_ref().and_then(|saved| saved.digests));
         let former = host.transport(link.key()).or(saved.map(|saved| saved.transport));
         let transport = args.transport.or(former).unwrap_or_default();
         let was_mapped = host.device(link.key()).is_some();
@@ -297,6 +331,11 @@ impl Session {
                 return Err(anyhow!("{name} was replaced meanwhile; repeat the command").into());
             }
             target.io_queues = Some(queues);
+            target.digests = digests;
+            target.is_raw = true;
+            if !was_mapped {
+                self.detach_own(&wanted.subnqn, &plain, Some(&own)).await?;
+            }
             let device = connect(&host, link.key(), &target, tls_key.as_deref())?;
             link.set(&device)?;
             page_cache::forget(&device)?;
@@ -319,6 +358,7 @@ impl Session {
                 state_dir,
                 target,
                 tls_key,
+                hardware: super::identity::hardware(),
             }
             .install(&link)
         });
@@ -326,7 +366,6 @@ impl Session {
         installed
             .transpose()
             .context("the volume is mapped, but may not be after a reboot")?;
-        self.detach_own(&wanted.subnqn, &plain, Some(&own)).await?;
         let size_bytes = host.grow(link.key(), wanted.size_bytes)?;
 
         let result = json!({
@@ -385,7 +424,7 @@ impl Session {
             .check_transport(Reference::parse(name)?.volume, &spec.host, transport)
             .await?;
         let spec = HostSpec {
-            is_sole: !is_shared,
+            shared: Some(is_shared),
             ..spec.clone()
         };
         Ok(self.client.attach_host(name, spec).await?)
@@ -419,6 +458,11 @@ impl Session {
         plain: &Nqn,
         kept: Option<&Nqn>,
     ) -> weft_client::Result<()> {
+        if kept.is_none() {
+            self.client
+                .check_no_namesake(&self.client.map().await?, subnqn, plain)
+                .await?;
+        }
         self.detach_hosts(subnqn, |host| host.plain() == *plain && Some(host) != kept)
             .await
     }
@@ -456,11 +500,14 @@ impl Session {
             check_closed(&link, &device)?;
             write_error = page_cache::take_write_error(&device);
         }
+        if let Some(subnqn) = host.subnqn(link.key()).filter(|_| write_error.is_some()) {
+            self.record_lost_writes(connection, &subnqn).await?;
+        }
         let removed = self.remove_mapping(&host, &link).await;
         if let Some(error) = write_error {
             return Err(anyhow!(
                 "WRITES WERE LOST: cached writes to {} have failed ({error}), and their program was not told; see whether the \
-                 pool is full with `weft health`, and write the data again",
+                 pool is full with `weft health`. The volume is mapped again only once its label {LOST_WRITES} is removed",
                 link.key()
             )
             .into());

@@ -18,6 +18,9 @@ pub(super) struct Saved {
     pub(super) state_dir: PathBuf,
     pub(super) target: Target,
     pub(super) tls_key: Option<String>,
+    /// The firmware's UUID of the machine that has stored this.
+    #[serde(default)]
+    pub(super) hardware: Option<String>,
 }
 
 /// Returns a volume's persistent mount, if it has one.

@@ -2,7 +2,7 @@
 
 use anyhow::anyhow;
 use serde::Serialize;
-use weft_client::HostProof;
+use weft_client::{HostProof, HostSpec};
 use weft_host::Host;
 use weft_host::links::Link;
 use weft_proto::nqn::Nqn;
@@ -131,6 +131,11 @@ impl Session {
         let spec = self
             .host_spec(map, host, Some(local).filter(|_| keeps_name), &plain, transport)
             .await?;
+        // The machine has the volume already, perhaps beside others.
+        let spec = HostSpec {
+            shared: Some(true),
+            ..spec
+        };
         let attached = self.client.attach_host(&found.name, spec.clone()).await?;
         let done = Secured {
             volume: found.name.clone(),
@@ -139,6 +144,7 @@ impl Session {
         };
         let (mut target, tls_key) = target(attached, &spec.host, transport)?;
         target.io_queues = saved.map_or_else(|| host.io_queues(local), |saved| saved.io_queues);
+        target.digests = saved.and_then(|saved| saved.digests);
         connect(host, local, &target, tls_key.as_deref())?;
         if let Some((link, saved)) = link.zip(mapping) {
             SavedMapping {

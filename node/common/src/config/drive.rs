@@ -22,13 +22,22 @@ pub struct DriveConfig {
     /// Whether freed space is deallocated. By default it is on block devices that take discards, and not in files, which
     /// would lose the space that was allocated for them.
     pub deallocate: Option<bool>,
+    /// Whether the drive may be an iSCSI LUN that cannot be reserved. Its array must then admit only this server.
+    pub allow_unreserved: bool,
     /// What follows the node's name in the name of a new drive, and names the drive in metrics. By default the last part of
     /// `path`.
     pub name: Option<String>,
 }
 
 impl DriveConfig {
-    pub(super) const KEYS: &[&str] = &["path", "class", "indirection_unit", "deallocate", "name"];
+    pub(super) const KEYS: &[&str] = &[
+        "path",
+        "class",
+        "indirection_unit",
+        "deallocate",
+        "allow_unreserved",
+        "name",
+    ];
 
     /// Returns a drive at `path` of which nothing else is given.
     #[must_use]
@@ -39,6 +48,7 @@ impl DriveConfig {
             detects_class: true,
             indirection_unit: None,
             deallocate: None,
+            allow_unreserved: false,
             name: None,
         }
     }
@@ -85,6 +95,8 @@ struct Table {
     indirection_unit: Option<IndirectionUnit>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     deallocate: Option<bool>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    allow_unreserved: bool,
     #[serde(
         default,
         skip_serializing_if = "Option::is_none",
@@ -101,6 +113,7 @@ impl From<Table> for DriveConfig {
             detects_class: table.class.is_none(),
             indirection_unit: table.indirection_unit,
             deallocate: table.deallocate,
+            allow_unreserved: table.allow_unreserved,
             name: table.name,
         }
     }
@@ -113,6 +126,7 @@ impl From<DriveConfig> for Table {
             path: config.path,
             indirection_unit: config.indirection_unit,
             deallocate: config.deallocate,
+            allow_unreserved: config.allow_unreserved,
             name: config.name,
         }
     }

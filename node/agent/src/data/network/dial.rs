@@ -17,6 +17,7 @@ use weft_block::stream::Stream;
 use weft_common::config::fabric::Transport;
 use weft_initiator::dial::{Dialer, Link, RdmaRoute, connect_tcp};
 use weft_proto::fabrics::rdma::Ticket;
+use weft_proto::tcp::Digests;
 use weft_security::{Identity, server_name};
 use weft_transport::{ALPN_QUIC, ALPN_RDMA, ALPN_TCP, ALPN_TLS, quic, tls};
 
@@ -43,6 +44,7 @@ pub(super) struct MemberDialer {
     security: Identity,
     plans: watch::Receiver<Plans>,
     table: Arc<Mutex<Table>>,
+    digests: Digests,
 }
 
 #[derive(Debug, Default)]
@@ -58,7 +60,7 @@ struct Table {
 type Key = (String, SocketAddr, &'static str);
 
 impl MemberDialer {
-    pub(super) fn new(security: Identity, plans: watch::Receiver<Plans>) -> Self {
+    pub(super) fn new(security: Identity, plans: watch::Receiver<Plans>, has_digests: bool) -> Self {
         for transport in Transport::ALL.map(Transport::label).into_iter().chain([
             Transport::Rdma.label(),
             PLAIN,
@@ -70,6 +72,7 @@ impl MemberDialer {
             security,
             plans,
             table: Arc::default(),
+            digests: if has_digests { Digests::ALL } else { Digests::NONE },
         }
     }
 
@@ -201,6 +204,10 @@ async fn fetch_ticket(address: SocketAddr, config: Arc<rustls::ClientConfig>) ->
 }
 
 impl Dialer for MemberDialer {
+    fn digests(&self) -> Digests {
+        self.digests
+    }
+
     fn dial(&self, nvme_address: SocketAddr) -> LocalBoxFuture<'static, io::Result<Rc<dyn Link>>> {
         let this = self.clone();
         Box::pin(async move {

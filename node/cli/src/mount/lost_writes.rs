@@ -1,0 +1,97 @@
+//! Keeps a volume from being mapped again after cached writes to it have failed, and no program was told.
+//!
+//! Linux reports such an error once, and a caller such as Proxmox only logs it. So the error becomes a label of the volume,
+//! which every machine sees and an operator removes.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use sha2::{Digest as _, Sha256};
+use weft_client::VolumeChange;
+use weft_host::{Host, mounts, page_cache, users};
+use weft_proto::nqn::Nqn;
+use weft_state::ClusterMap;
+use weft_state::map::Volume;
+
+use super::{ConnectionArgs, plain_nqn};
+use crate::{Result, Session};
+
+/// The label's key.
+pub(super) const LOST_WRITES: &str = "lost-writes";
+
+/// Returns the file that keeps the error until the cluster has the label.
+fn note_file(connection: &ConnectionArgs, subnqn: &Nqn) -> PathBuf {
+    let digest = Sha256::digest(subnqn.as_str());
+    let number = u128::from_be_bytes(*digest.first_chunk().expect("it has 32 bytes"));
+    connection.state_dir.join(format!("{number:032x}.lost"))
+}
+
+fn note(file: &Path) -> anyhow::Result<()> {
+    std::fs::write(file, "")
+        .with_context(|| format!("WRITES WERE LOST, and {} cannot be written", file.display()))
+}
+
+fn volume_of<'a>(map: &'a ClusterMap, subnqn: &Nqn) -> Option<&'a Volume> {
+    map.existing_volumes().find(|volume| volume.subnqn == *subnqn)
+}
+
+impl Session {
+    /// Records that writes to a subsystem were lost. If the cluster cannot be told, this machine's next mapping tells it.
+    pub(super) async fn record_lost_writes(&self, connection: &ConnectionArgs, subnqn: &Nqn) -> Result<()> {
+        let file = note_file(connection, subnqn);
+        note(&file)?;
+        let Ok(map) = self.client.map().await else {
+            return Ok(());
+        };
+        let own = plain_nqn(None)?;
+        // The writes of a machine that was detached are meant to fail, and the volume has another user by now.
+        let volume = volume_of(&map, subnqn)
+            .filter(|volume| volume.allowed_hosts.iter().any(|host| host.plain() == own));
+        match volume {
+            Some(volume) if self.label(volume).await.is_err() => Ok(()),
+            _ => Ok(mounts::remove(&file)?),
+        }
+    }
+
+    async fn label(&self, volume: &Volume) -> weft_client::Result<()> {
+        let mut change = VolumeChange::default();
+        change
+            .labels
+            .insert(LOST_WRITES.to_owned(), Some("true".to_owned()));
+        self.client.change_volume(&volume.name, &change).await.map(drop)
+    }
+
+    /// Refuses a volume that has the label, or whose closed device on this machine has an error that nobody has received.
+    pub(super) async fn check_no_lost_writes(
+        &self,
+        map: &ClusterMap,
+        host: &Host,
+        connection: &ConnectionArgs,
+        subnqn: &Nqn,
+    ) -> Result<()> {
+        let Some(volume) = volume_of(map, subnqn) else {
+            return Ok(());
+        };
+        let file = note_file(connection, subnqn);
+        let device = host.name_of(subnqn).and_then(|key| host.device(&key));
+        // The program that has the device open gets the error from its next sync.
+        let closed = device.filter(|device| users::find(device).is_none());
+        if closed.is_some_and(|device| page_cache::take_write_error(&device).is_some()) {
+            note(&file)?;
+        }
+        if file.exists() {
+            self.label(volume).await?;
+            mounts::remove(&file)?;
+        } else if !volume.services.labels.contains_key(LOST_WRITES) {
+            return Ok(());
+        }
+        let name = &volume.name;
+        let message = format!(
+            "WRITES WERE LOST: cached writes to volume {name} have failed, as in a full pool, so its contents may be wrong"
+        );
+        let hint = format!(
+            "to map it, for example to write the data again, run `weft volume set {name} --unlabel {LOST_WRITES}`"
+        );
+        Err(weft_client::Error::refused(message).with_hint(hint).into())
+    }
+}
