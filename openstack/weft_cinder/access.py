@@ -32,8 +32,9 @@ POLL_SECONDS = 1
 #: With a host's NQN, the key of the admin metadata that keeps a deferred revocation over a restart. The value is the
 #: volume's name in Weft.
 DEFERRED_PREFIX = "weft_detach:"
-#: From this cluster level on, a secure cluster gives a host a secret unless the request names the host's addresses.
-_PROOFS_LEVEL = 9
+#: From this cluster level on, a secure cluster gives a host a secret unless the request names the host's addresses,
+#: and a request says whether the host shares the volume.
+_SAFE_LEVEL = 9
 
 
 def host_of(connector: Json | None) -> str | None:
@@ -82,10 +83,14 @@ class Access:
     def grant(self, volume: Volume, host: str, connector: Json) -> Json:
         """Allow a host, bound to its addresses because Nova cannot present a secret, and return how it connects."""
         request: Json = {"host": host}
-        if self._networks is not None and self._api.call("GET", "/settings")["level"] >= _PROOFS_LEVEL:
+        is_safe_level = self._api.call("GET", "/settings")["level"] >= _SAFE_LEVEL
+        if self._networks is not None and is_safe_level:
             request["from"] = _addresses(connector, self._networks)
         with _lock(volume.id):
-            reserved = [one.id for one in _attachments(volume.id) if one.attach_status == "reserved"]
+            attachments = _attachments(volume.id)
+            reserved = [one.id for one in attachments if one.attach_status == "reserved"]
+            if is_safe_level:
+                request["shared"] = self._is_shared(volume, host, attachments)
             attached = self._api.call("POST", path("volumes", volume.name, "hosts"), request)
             now = time.monotonic()
             with self._attaching_lock:
@@ -95,6 +100,12 @@ class Access:
                 # Cinder itself connects, to copy data. No record will show that the host uses the volume.
                 self._cancel(volume.id, host)
             return attached
+
+    def _is_shared(self, volume: Volume, host: str, attachments: list[Any]) -> bool:
+        """Tell whether Cinder knows of another host, as in a migration or an evacuation, or allows several."""
+        recorded = {host_of(one.connector) for one in attachments}
+        leaving = {other for volume_id, other in list(self._deferred) if volume_id == volume.id}
+        return bool(volume.multiattach or (recorded | leaving) - {host, None})
 
     def release(self, volume: Volume, host: str, connector: Json | None) -> None:
         """End one use by a host. `connector` is that of the attachment that ends, or `None` if there is no record."""

@@ -5,6 +5,8 @@
 use v5.36;
 
 use Cwd          ();
+use File::Path   ();
+use IO::Handle   ();
 use Scalar::Util qw(tainted);
 use Test::More;
 use TestCluster qw(weft fails_with slurp write_at read_at);
@@ -73,7 +75,7 @@ subtest 'bad input is refused' => sub {
     fails_with(qr/no name of a Weft disk/, sub { $plugin->path($scfg, $_, 'fast') }, 'name')
         for ('../sda', 'vm-100-a/../b', "vm-100-a\n", 'vm-100-a@b');
     fails_with(qr/no pool 'none'/, sub { storage('slow', pool => 'none') }, 'pool');
-    fails_with(qr/exceeds the .* free/, sub { $plugin->alloc_image(@in, 100, 'raw', undef, 8 << 20) }, 'too large');
+    fails_with(qr/exceeds the space .* free/, sub { $plugin->alloc_image(@in, 100, 'raw', undef, 8 << 20) }, 'too large');
     fails_with(qr/cannot shrink/, sub { $plugin->volume_resize(@of, 'vm-100-disk-0', $MIB, 0) }, 'shrinking');
 };
 
@@ -99,7 +101,8 @@ subtest 'a dead server keeps no guest from starting, and no disk from a rollback
     is_deeply(info('vm-100-disk-0')->{allowed_hosts}, [], 'deactivation detaches');
     weft(qw(volume attach pve.vm-100-disk-0), "--host=$GHOST");
     write_at(active('vm-100-disk-0'), 512, 'friday');
-    is(scalar @{ info('vm-100-disk-0')->{allowed_hosts} }, 2, 'activation evicts no host');
+    is_deeply([grep { $_ eq $GHOST } @{ info('vm-100-disk-0')->{allowed_hosts} }], [], 'activation detaches the dead server');
+    weft(qw(volume attach pve.vm-100-disk-0 --shared), "--host=$GHOST");
     $plugin->volume_snapshot(@of, 'vm-100-disk-0', 'friday');
     fails_with(qr/no snapshot 'never'/, sub { $plugin->volume_rollback_is_possible(@of, 'vm-100-disk-0', 'never') }, 'check');
     for my $day (qw(monday friday)) {
@@ -148,7 +151,7 @@ subtest 'a name never leads to a former disk' => sub {
 };
 
 subtest 'linked clones outlive their template' => sub {
-    weft(qw(volume attach pve.vm-300-disk-1), "--host=$GHOST");
+    weft(qw(volume attach pve.vm-300-disk-1 --shared), "--host=$GHOST");
     my $template = $plugin->create_base(@in, 'vm-300-disk-1');
     is_deeply(info($template)->{allowed_hosts}, [], 'no server can write the volume');
     # As after a restore or a failover.
@@ -263,7 +266,56 @@ subtest 'a copy into a pool that fills up is reported' => sub {
     is(system('dd', 'if=/dev/urandom', "of=$path", qw(bs=1M count=256 status=none)), 0, 'the copy notices nothing');
     fails_with(qr/WRITES WERE LOST/, sub { $plugin->deactivate_volume(@in, $name) }, 'the deactivation');
     weft(qw(pool set default --quota=1TiB));
+    fails_with(qr/WRITES WERE LOST/, sub { active($name) }, 'the next activation');
+    weft(qw(volume set --unlabel=lost-writes), "pve.$name");
+    active($name);
+    weft(qw(pool set default --quota=1MiB));
+    system 'dd', 'if=/dev/urandom', "of=$path", qw(bs=1M count=256 seek=256 status=none);
+    fails_with(qr/WRITES WERE LOST/, sub { active($name) }, 'a start after a clone, which deactivates nothing');
+    weft(qw(pool set default --quota=1TiB));
     $plugin->free_image(@in, $name);
+};
+
+sub configure ($server, $vmid, $text) {
+    File::Path::make_path("/etc/pve/nodes/$server/qemu-server");
+    TestCluster::spew("/etc/pve/nodes/$server/qemu-server/$vmid.conf", $text);
+    return;
+}
+
+subtest 'a new disk has its space until it is written and closed, and a fleecing image has none' => sub {
+    my $name = $plugin->alloc_image(@in, 910, 'raw', undef, 16 * 1024);
+    my $path = active($name);
+    my $is_guaranteed = sub { $plugin->status(@in); info($name)->{guarantee} };
+    ok($is_guaranteed->(), 'before the copy');
+    open my $copier, '+<', $path or die "$path: $!\n";    ## no critic (RequireBriefOpen)
+    syswrite $copier, join q{}, map { pack 'N', rand 1 << 32 } 1 .. $MIB;
+    $copier->sync;
+    TestCluster::wait_until(sub { info($name)->{logical_bytes} });
+    ok($is_guaranteed->(), 'during the copy');
+    configure('here', 910, "lock: clone\n");
+    close $copier;
+    ok($is_guaranteed->(), 'between two steps of a clone');
+    configure('here', 910, "scsi0: fast:$name\n");
+    TestCluster::wait_until(sub { !$is_guaranteed->() });
+    is_deeply(info($name)->{labels}, {}, 'the label has gone too');
+    $plugin->alloc_image(@in, 910, 'raw', 'vm-910-fleece-0', 8 << 20);
+    ok(!info('vm-910-fleece-0')->{guarantee}, 'a fleecing image may exceed the pool');
+};
+
+subtest 'a migration shares a disk only until the former server has released it' => sub {
+    my $name = $plugin->alloc_image(@in, 920, 'raw', undef, 1024);
+    my $hosts = sub { scalar @{ info($name)->{allowed_hosts} } };
+    symlink '/etc/pve/nodes/here', '/etc/pve/local';
+    weft(qw(volume attach), "pve.$name", "--host=$GHOST");
+    configure('there', 920, "scsi0: fast:$name,size=1M\n");
+    active($name);
+    is($hosts->(), 2, 'the former server keeps its access');
+    weft(qw(volume detach), "pve.$name", "--host=$GHOST");
+    fails_with(qr/second writer/, sub { weft(qw(volume attach), "pve.$name", '--host=nqn.other') }, 'afterwards');
+    $plugin->deactivate_volume(@in, $name);
+    configure('there', 920, "[snapshot]\nscsi0: fast:$name,size=1M\n");
+    weft(qw(volume attach), "pve.$name", '--host=nqn.other');
+    fails_with(qr/in use by nqn.other/, sub { active($name) }, q{an operator's host is not evicted});
 };
 
 subtest 'a server with a secret reads that secret from its own file' => sub {

@@ -68,6 +68,7 @@ sub properties (@) {
         $choice->('weft-compression', q{Compression of new disks. Default: the pool's.}, qw(lz4 zstd off)),
         $choice->('weft-attach',      'How disks become block devices. Default: kernel.', qw(kernel fuse)),
         $choice->('weft-transport',   'The transport to the agents. Default: tcp.',       qw(tcp rdma)),
+        $choice->('weft-digests',     'NVMe/TCP checksums. Default: header.',             qw(all header none)),
         'weft-encrypt' => { type => 'boolean', description => 'Encrypt new disks.' },
         'weft-oversize' => { type => 'boolean', description => q{Allow a new disk that is larger than the pool's free space.} },
     };
@@ -75,7 +76,7 @@ sub properties (@) {
 
 sub options (@) {
     my @optional = qw(nodes disable content shared bwlimit pool);
-    push @optional, map { "weft-$_" } qw(credential ec compression encrypt oversize attach transport);
+    push @optional, map { "weft-$_" } qw(credential ec compression encrypt oversize attach transport digests);
     return {
         'weft-cluster' => {},
         'weft-prefix'  => { optional => 1, fixed => 1 },
@@ -122,7 +123,10 @@ sub deactivate_storage (@) {
 }
 
 sub status ($class, $storeid, $scfg, @) {
-    my @space = eval { _disks($storeid, $scfg, $STATUS_SECONDS)->space } or die "storage $storeid: $@";
+    my $disks = _disks($storeid, $scfg, $STATUS_SECONDS);
+    my @space = eval { $disks->space } or die "storage $storeid: $@";
+    # Proxmox says neither that a copy has ended nor that a guest has started, but it asks for the status regularly.
+    eval { $disks->end_guarantees; 1 } or warn "storage $storeid: $@";
     return (@space, 1);
 }
 
@@ -168,8 +172,12 @@ sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $name, $kibibytes, @) 
     my $disks = _disks($storeid, $scfg);
     $name ||= $class->find_free_diskname($storeid, $scfg, $vmid, 'raw');
     _check_owner($name, $vmid);
-    $disks->check_room($kibibytes * 1024) if !$scfg->{'weft-oversize'};
-    $disks->create($name, $kibibytes * 1024);
+    # QEMU reports the write errors of a backup's fleecing image, which has its disk's size and little data.
+    if ($name =~ /-fleece-[0-9]+\z/) {
+        $disks->create_thin($name, $kibibytes * 1024);
+    } else {
+        $disks->create_guaranteed($name, $kibibytes * 1024, $scfg->{'weft-oversize'});
+    }
     return (_parse($name))[0];
 }
 

@@ -15,6 +15,7 @@ use Time::HiRes qw(clock_gettime CLOCK_MONOTONIC);
 my $PROGRAM = '/usr/bin/weft';
 
 my $NOT_FOUND   = 3;
+my $REFUSED     = 4;
 my $CHUNK_BYTES = 1 << 20;
 
 sub now () {
@@ -38,10 +39,19 @@ sub run_unless_missing ($self, @arguments) {
     return $ended->{status} >> 8 == $NOT_FOUND ? undef : $self->_result($ended);
 }
 
+# Like `run`, but returns undef if Weft refuses the request.
+sub run_unless_refused ($self, @arguments) {
+    my $ended = $self->_wait($self->_start({}, '--json', @arguments));
+    return $ended->{status} >> 8 == $REFUSED ? undef : $self->_result($ended);
+}
+
 # Like `run`, for a command that leaves a process behind. In a scope of its own, that process outlives the caller's service.
-sub run_in_scope ($self, @arguments) {
+# After a refusal the command is repeated with the option that `$remedy` returns.
+sub run_in_scope ($self, $remedy, @arguments) {
     my @scope = -d '/run/systemd/system' ? qw(systemd-run --quiet --scope --collect --) : ();
-    return $self->_result($self->_wait($self->_start({ wrapper => \@scope }, '--json', @arguments)));
+    my $run   = sub (@more) { $self->_wait($self->_start({ wrapper => \@scope }, '--json', @arguments, @more)) };
+    my $ended = $run->();
+    return $self->_result($ended->{status} >> 8 == $REFUSED ? $run->($remedy->()) : $ended);
 }
 
 # Runs a command whose standard output is the handle `$output`.

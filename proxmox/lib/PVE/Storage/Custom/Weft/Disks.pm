@@ -8,6 +8,7 @@ package PVE::Storage::Custom::Weft::Disks;
 use v5.36;
 
 use PVE::Storage::Custom::Weft::Command;
+use PVE::Storage::Custom::Weft::Usage;
 
 my $CREDENTIALS = '/etc/pve/priv/storage';
 my $DEVICES = '/dev/weft';
@@ -15,6 +16,12 @@ my $MIB     = 1 << 20;
 
 # The snapshot that has a template's contents. Proxmox allows no dot in the name of a user's snapshot.
 my $BASE = 'pve.template';
+
+# The label of a disk whose space this plugin has guaranteed. An operator's own guarantee lacks it.
+my $NEW = 'proxmox-new';
+
+# The cluster level that has guarantees.
+my $GUARANTEES_LEVEL = 9;
 
 my $DISK = qr/(vm|base)-([1-9][0-9]*)-[\w-]+/a;
 
@@ -47,7 +54,7 @@ sub new ($class, $storeid, $scfg, $seconds) {
     for my $key (grep { defined $scfg->{$_} } keys %PATTERNS) {
         $settings{$key} = checked("$key of storage $storeid", $scfg->{$key}, $PATTERNS{$key});
     }
-    for my $key (grep { defined $scfg->{$_} } qw(pool weft-compression weft-attach weft-transport)) {
+    for my $key (grep { defined $scfg->{$_} } qw(pool weft-compression weft-attach weft-transport weft-digests)) {
         $settings{$key} = checked("$key of storage $storeid", $scfg->{$key}, '[\w.-]+');
     }
     for my $key (grep { !defined $settings{$_} } qw(weft-cluster weft-prefix)) {
@@ -105,23 +112,13 @@ sub whole_mebibytes ($bytes) {
     return ($count || 1) * $MIB;
 }
 
-# Returns the total, the free and the used bytes of the pool.
+# Returns the total, the free and the used bytes of the pool. Guaranteed space counts as used.
 sub space ($self) {
     my ($pool) = grep { ($_->{name} // q{}) eq $self->{pool} } @{ $self->{weft}->run('status')->{pools} };
     die "Weft has no pool '$self->{pool}' that the credential may use; see `weft pool list`\n" if !$pool;
     my $free = number($pool->{free_for_hosts_bytes});
-    my $used = number($pool->{stored_bytes});
+    my $used = number($pool->{stored_bytes}) + number($pool->{guaranteed_bytes});
     return ($free + $used, $free, $used);
-}
-
-# Proxmox copies a stopped guest's disk through the page cache, and never syncs. So it would not notice that the pool fills up,
-# and might delete the source.
-sub check_room ($self, $bytes) {
-    my (undef, $free) = $self->space;
-    return if $bytes <= $free;
-    my ($wanted_mib, $free_mib) = (whole_mebibytes($bytes) / $MIB, int $free / $MIB);
-    die "a disk of $wanted_mib MiB exceeds the $free_mib MiB that are free in pool $self->{pool}; create a smaller disk and resize "
-        . "it, or run `pvesm set $self->{storeid} --weft-oversize 1`\n";
 }
 
 sub identity ($self) {
@@ -137,16 +134,16 @@ sub _describe ($name, $info) {
     };
 }
 
-# Returns the disks in every pool that the credential may use, because an administrator may have moved a disk.
+# Returns the information on the disks by their names. It covers every pool that the credential may use, because an
+# administrator may have moved a disk.
+sub _infos ($self, @options) {
+    my @infos = grep { $_->{state} ne 'deleting' } map { $_->{info} } @{ $self->{weft}->run(qw(volume list), @options) };
+    return map { $_->{name} =~ /\A\Q$self->{'weft-prefix'}\E[.]($DISK)\z/ ? ("$1" => $_) : () } @infos;
+}
+
 sub list ($self) {
-    my @disks;
-    for my $info (map { $_->{info} } @{ $self->{weft}->run(qw(volume list)) }) {
-        next if $info->{state} eq 'deleting';
-        if ($info->{name} =~ /\A\Q$self->{'weft-prefix'}\E[.]($DISK)\z/) {
-            push @disks, _describe("$1", $info);
-        }
-    }
-    return @disks;
+    my %infos = $self->_infos;
+    return map { _describe(checked('disk', $_, $DISK), $infos{$_}) } sort keys %infos;
 }
 
 sub show ($self, $name) {
@@ -159,9 +156,51 @@ sub snapshots ($self, $name) {
     return { map { checked('snapshot name', $_->{name}, '[\w.-]+') => $_ } @own };
 }
 
-sub create ($self, $name, $bytes) {
-    my @size = ('--size=' . whole_mebibytes($bytes), '--block-bytes=512');
-    $self->{weft}->run(qw(volume create), $self->_volume($name), @size, $self->_creation_options);
+sub _create_arguments ($self, $name, $bytes) {
+    return (qw(volume create), $self->_volume($name), '--size=' . whole_mebibytes($bytes), '--block-bytes=512', $self->_creation_options);
+}
+
+sub create_thin ($self, $name, $bytes) {
+    $self->{weft}->run($self->_create_arguments($name, $bytes));
+    return;
+}
+
+# Proxmox copies a stopped guest's disk through the page cache, and never syncs. So it would not notice that the pool fills up,
+# and might delete the source. A disk that does not fit is refused, unless it `$may_exceed` the free space.
+sub create_guaranteed ($self, $name, $bytes, $may_exceed) {
+    my @arguments = ($self->_create_arguments($name, $bytes), '--guarantee', "--label=$NEW=true");
+    return if $self->{weft}->run_unless_refused(@arguments);
+    if (number($self->{weft}->run(qw(upgrade status))->{level}) < $GUARANTEES_LEVEL) {
+        $may_exceed ||= $bytes <= ($self->space)[1];
+    } else {
+        $self->end_guarantees;
+        return if $self->{weft}->run_unless_refused(@arguments);
+    }
+    return $self->create_thin($name, $bytes) if $may_exceed;
+    return if eval { $self->{weft}->run(@arguments) };
+    my $error = $@ =~ s/\s+\z//r;
+    die "$error\n" if $error !~ /guarantee|level/;
+    my ($wanted_mib, $free_mib) = (whole_mebibytes($bytes) / $MIB, int(($self->space)[1] / $MIB));
+    die "a disk of $wanted_mib MiB exceeds the space that pool $self->{pool} can guarantee ($free_mib MiB are free); create a smaller "
+        . "disk and resize it, or run `pvesm set $self->{storeid} --weft-oversize 1`\n";
+}
+
+sub _end_guarantee ($self, $name) {
+    $self->{weft}->run_unless_missing(qw(volume set), $self->_volume($name), '--guarantee=false', "--unlabel=$NEW");
+    return;
+}
+
+# Makes each new disk thin whose guest has started, or which has been written and closed.
+sub end_guarantees ($self) {
+    my %infos = $self->_infos("--selector=$NEW=true");
+    for my $name (sort keys %infos) {
+        next if PVE::Storage::Custom::Weft::Usage::is_being_filled((parse($name))[1]);
+        my ($info, $path) = ($infos{$name}, $self->path($name));
+        # The server that has mapped the disk decides.
+        next if @{ $info->{allowed_hosts} } && !-e $path;
+        my $user = -e $path ? PVE::Storage::Custom::Weft::Usage::user_of($path) : undef;
+        $self->_end_guarantee($name) if $user ? $user eq 'guest' : number($info->{logical_bytes});
+    }
     return;
 }
 
@@ -178,13 +217,25 @@ sub grow ($self, $name, $bytes) {
     return $size;
 }
 
-# Another server may have the disk too, as in a live migration. A former disk of this name may still be mapped here, because
-# Proxmox frees a disk on one server only.
+# A former disk of this name may still be mapped here, because Proxmox frees a disk on one server only.
+#
+# If another server is attached, the two share the disk for as long as Proxmox gives it to both, as in a live migration.
+# Otherwise that server has failed.
 sub activate ($self, $name, $snapshot = undef) {
-    my @options = ('--as=' . $self->_device_name($name, $snapshot), '--shared', '--replace');
-    push @options, $self->_options(qw(weft-attach weft-transport));
-    $self->{weft}->run_in_scope(qw(volume map), $self->_contents($name, $snapshot), @options);
+    my @options = ('--as=' . $self->_device_name($name, $snapshot), '--replace');
+    push @options, $self->_options(qw(weft-attach weft-transport weft-digests));
+    my $remedy = sub {
+        my $is_shared = PVE::Storage::Custom::Weft::Usage::is_disk_of_other_server("$self->{storeid}:$name");
+        return $is_shared || $self->_is_in_use_here($name) ? '--shared' : '--take-over';
+    };
+    $self->{weft}->run_in_scope($remedy, qw(volume map), $self->_contents($name, $snapshot), @options);
     return $self->path($name, $snapshot);
+}
+
+# Whether a guest of this server runs on the disk. That guest may be migrating away.
+sub _is_in_use_here ($self, $name) {
+    my $path = $self->path($name);
+    return -e $path && (PVE::Storage::Custom::Weft::Usage::user_of($path) // q{}) eq 'guest';
 }
 
 # Names only the device, which may belong to a former disk of this name.
@@ -236,6 +287,7 @@ sub move ($self, $name, $new_name) {
 sub make_template ($self, $name, $new_name) {
     $self->_check_not_replicated($name);
     $self->_release($name);
+    $self->_end_guarantee($name) if $self->{weft}->run(qw(volume show), $self->_volume($name))->{info}{labels}{$NEW};
     $self->delete_snapshot($name, $BASE);
     $self->take_snapshot($name, $BASE);
     $self->move($name, $new_name);
@@ -266,7 +318,7 @@ sub roll_back ($self, $name, $snapshot) {
     };
     my $error = $@ =~ s/\s+\z//r;
     for my $host (@hosts) {
-        eval { $weft->run(qw(volume attach), $volume, $host) } or $error .= "; to restore access, run `weft volume attach $volume $host`";
+        eval { $weft->run(qw(volume attach --shared), $volume, $host) } or $error .= "; to restore access, run `weft volume attach $volume $host`";
     }
     die "$error\n";
 }
