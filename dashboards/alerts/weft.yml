@@ -535,6 +535,14 @@ groups:
         annotations:
           summary: "node {{ $labels.subject }} lacks a filter"
           runbook: "docs/operating/alerts.md#weftfiltermissing"
+      - alert: WeftWritesLost
+        expr: "max by (subject) (weft_health_check{code=\"writes_lost\"})"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "cached writes to volume {{ $labels.subject }} have failed unnoticed"
+          runbook: "docs/operating/alerts.md#weftwriteslost"
       - alert: WeftScheduleStalled
         expr: "max by (subject) (weft_health_check{code=\"schedule_stalled\"})"
         for: 5m

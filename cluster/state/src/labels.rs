@@ -9,6 +9,9 @@ use weft_proto::nqn::escape;
 
 use crate::names::is_name_character;
 
+/// The key of the label that a machine gives a volume whose cached writes have failed unnoticed.
+pub const LOST_WRITES: &str = "lost-writes";
+
 /// Values by key.
 pub type Labels = BTreeMap<String, String>;
 

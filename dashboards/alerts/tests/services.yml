@@ -247,3 +247,14 @@ tests:
           - exp_labels: { subject: d1, severity: warning }
             exp_annotations: { summary: "other servers can write the LUN of drive d1", runbook: "docs/operating/alerts.md#weftlununreserved" }
       - { alertname: WeftLunUnreserved, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="writes_lost", severity="warning", subject="d1"}', values: '1x8 stale' }
+    alert_rule_test:
+      - alertname: WeftWritesLost
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: d1, severity: warning }
+            exp_annotations: { summary: "cached writes to volume d1 have failed unnoticed", runbook: "docs/operating/alerts.md#weftwriteslost" }
+      - { alertname: WeftWritesLost, eval_time: 20m, exp_alerts: [] }

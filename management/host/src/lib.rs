@@ -30,7 +30,9 @@ mod tools;
 pub mod users;
 
 use std::fs;
+use std::io::Write as _;
 use std::net::SocketAddr;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -196,6 +198,32 @@ impl Host {
             .ok()?
             .parse()
             .ok()
+    }
+
+    /// Returns a random text that only root can read, and that is another after each boot.
+    ///
+    /// # Errors
+    /// The text cannot be stored.
+    pub fn boot_key(&self) -> anyhow::Result<String> {
+        let file = self.directory.join("boot-key");
+        let read = || {
+            let mut options = fs::File::options();
+            let mut stored = options
+                .read(true)
+                .append(true)
+                .create(true)
+                .mode(0o600)
+                .open(&file)?;
+            stored.lock()?;
+            let mut key = std::io::read_to_string(&stored)?;
+            if key.is_empty() {
+                key = fs::read_to_string("/proc/sys/kernel/random/uuid")?;
+                stored.write_all(key.as_bytes())?;
+            }
+            // The directory may be on a disk.
+            std::io::Result::Ok(key + &fs::read_to_string("/proc/sys/kernel/random/boot_id")?)
+        };
+        read().with_context(|| format!("cannot read {}", file.display()))
     }
 
     /// Returns the names of the connected volumes.

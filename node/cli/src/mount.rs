@@ -299,6 +299,8 @@ impl Session {
         let spec = self
             .host_spec(&map, &host, Some(local), &plain, transport)
             .await?;
+        self.check_no_lost_writes(&map, &host, &args.connection, &info.subnqn)
+            .await?;
         let nqn = spec.host.public();
         self.client.check_transport(name, &nqn, transport).await?;
         let is_connected = host.device(local).is_some();

@@ -170,6 +170,13 @@ fn a_guaranteed_volume_is_written_whole_after_another_has_filled_the_pool() {
         "no room to guarantee",
     );
     assert_eq!(run(&agents, "status")["pools"][0]["guaranteed_bytes"], 48 << 20);
+    run(&agents, "volume set kept --guarantee=false");
+    run(&agents, "volume set kept --guarantee --label lost-writes=true");
+    let health = agents.weft(&["health"]).unwrap();
+    assert!(
+        String::from_utf8_lossy(&health.stdout).contains("writes_lost"),
+        "{health:?}"
+    );
     let thin = volume_with(&agents, "thin", "1GiB", "2+1");
     let kept = attach(&agents, "kept");
     let chunks = (48 << 20) / pattern(0, 1).len() as u64;

@@ -5,7 +5,7 @@ use weft_proto::space::{Admission, Pressure};
 use weft_proto::units::{MIB, format_bytes};
 
 use super::pressure::closed;
-use super::{FILL_ADMITTED, FILL_BY_COPIES, FILL_GUARANTEED, Ledger};
+use super::{FILL_ADMITTED, FILL_BY_COPIES, FILL_GUARANTEED, Ledger, UsageSums};
 use crate::map::{Pool, Volume};
 use crate::model::Operation;
 use crate::services::ServiceCommand;
@@ -18,15 +18,14 @@ impl Volume {
         self.services.extra.guarantee == Some(true) && self.allows(Operation::Provision)
     }
 
-    /// Returns the data that hosts can add by writing the whole volume, if it has `stored_bytes` now. Snapshots may hold all
-    /// of those.
+    /// Returns the data that hosts can add by writing the whole volume, if it has `stored_bytes` now. An overwrite frees only what
+    /// was written after the last snapshot.
     fn possible_growth(&self, stored_bytes: u64) -> u64 {
         let mut snapshots = self.services.snapshots.values();
-        if snapshots.any(|snapshot| self.may_be_written_beside(snapshot.is_temporary)) {
-            self.size_bytes
-        } else {
-            self.size_bytes.saturating_sub(stored_bytes)
-        }
+        let last = snapshots.rfind(|snapshot| self.may_be_written_beside(snapshot.is_temporary));
+        let held_bytes = last.map_or(0, |snapshot| snapshot.stored_bytes.unwrap_or(stored_bytes));
+        self.size_bytes
+            .saturating_sub(stored_bytes.saturating_sub(held_bytes))
     }
 
     /// Whether hosts may overwrite what a snapshot holds. Otherwise the snapshot needs no room, so that a detached volume can
@@ -82,11 +81,12 @@ impl ClusterState {
         let wanted_mib = aside_mib + self.kept_for_fast_tiers_mib(pool, &ledger);
         let own = self.volume_sums(pool).usage;
         let counted_bytes = (own.stored_bytes + own.guaranteed.bytes).saturating_add(bytes);
-        // `has_room` lets a pool pass whose room is unknown.
-        ledger.reach_mib > 0
-            && usage.unknown == 0
-            && ledger.has_room(usage.live_bytes + usage.thin_open_bytes(), fill, wanted_mib)
-            && !(1..counted_bytes).contains(&pool.quota_bytes)
+        // A client tries commands on a copy of the map, which has no figures. `has_room` lets any pool pass whose room is unknown.
+        self.chunks.is_empty()
+            || ledger.reach_mib > 0
+                && usage.unknown == 0
+                && ledger.has_room(usage.live_bytes + usage.thin_open_bytes(), fill, wanted_mib)
+                && !(1..counted_bytes).contains(&pool.quota_bytes)
     }
 
     /// Checks that `pool` can guarantee `bytes` more to the volume `name`, and still leaves other hosts their last space.
@@ -147,16 +147,19 @@ impl ClusterState {
     ) -> Result<(), Refusal> {
         let (mut bytes, mut raw_bytes) = (0, 0);
         for volume in volumes.filter(|volume| volume.is_guaranteed()) {
-            let added_bytes = volume.size_bytes - volume.possible_growth(self.stored_bytes(volume));
+            let usage = self
+                .layouts
+                .get(&volume.id)
+                .map(UsageSums::of)
+                .unwrap_or_default();
+            // The snapshot also gets what hosts have written since the last root.
+            let unpublished_bytes = volume.geometry.data_bytes(usage.open_bytes);
+            let growth = volume.possible_growth(usage.stored_bytes);
+            let added_bytes = volume.size_bytes - growth.saturating_sub(unpublished_bytes);
             bytes += added_bytes;
             raw_bytes += volume.geometry.raw_bytes(added_bytes);
             let pool = &self.map.pools[&volume.pool];
-            // An outage takes capacity away for a while, and must not stop backups.
-            let is_whole = self
-                .map
-                .installed_drives(pool)
-                .all(|drive| self.map.in_service(drive));
-            if is_whole && !self.can_set_aside(pool, bytes, raw_bytes, FILL_ADMITTED) {
+            if !self.can_set_aside(pool, bytes, raw_bytes, FILL_ADMITTED) {
                 return Err(Refusal::Conflict(format!(
                     "pool {} has no room for a snapshot of volume {1}, which is guaranteed {2} beside its snapshots; add \
                      drives, delete data, or run `weft volume set {1} --guarantee=false`",

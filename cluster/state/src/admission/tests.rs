@@ -433,3 +433,16 @@ fn a_guarantee_counts_against_the_quota_and_beside_snapshots() {
     assert!(pool.fill_one(other, u64::MAX) < SIZE / 2 + SIZE / 16);
     assert_eq!(pool.admission_of(kept), Admission::Open);
 }
+
+#[test]
+fn a_snapshot_counts_what_a_guaranteed_volume_has_written_since_its_last_root() {
+    const SIZE: u64 = 1024 * MIB;
+    let mut pool = Pool::with_volumes_of(SIZE, 1, 1024);
+    let volume = VolumeId(1);
+    pool.guarantee(volume, true);
+    assert_eq!(pool.snapshot(volume, 1), Reply::Applied);
+    for _ in 0..SIZE / (2 * MIB) {
+        assert!(pool.grant(volume, BandPurpose::User));
+    }
+    assert!(is_refused(&pool.snapshot(volume, 2), "no room for a snapshot"));
+}

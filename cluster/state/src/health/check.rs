@@ -145,6 +145,7 @@ codes! {
     VolumeUnverified = "volume_unverified", "recovered volumes that are not verified yet";
     ScrubOverdue = "scrub_overdue", "volumes whose scrub is overdue";
     KeyMissing = "key_missing", "nodes that lack a cluster key, and could not serve an encrypted volume";
+    WritesLost = "writes_lost", "volumes to which a machine's cached writes have failed unnoticed";
     ScheduleStalled = "schedule_stalled", "volumes whose schedule takes no snapshots";
     ClusterOpen = "cluster_open", "anybody who reaches these nodes can read and delete all data";
     SecurityUnfinished = "security_unfinished", "the cluster is still open, because it waits for these nodes";

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::check::{Code, Severity};
 use super::findings::Findings;
 use crate::ClusterMap;
+use crate::labels::LOST_WRITES;
 use crate::model::Operation;
 use crate::report::Reports;
 use crate::services::format_interval;
@@ -75,6 +76,16 @@ pub(super) fn check_filters(map: &ClusterMap, reports: &Reports, found: &mut Fin
                 action,
             );
         }
+    }
+}
+
+/// Names the volumes that no machine maps until an operator has seen that their contents may be wrong.
+pub(super) fn check_lost_writes(map: &ClusterMap, found: &mut Findings) {
+    let volumes = map.volumes_for(Operation::Use);
+    for volume in volumes.filter(|volume| volume.services.labels.contains_key(LOST_WRITES)) {
+        let action =
+            format!("write the data again or restore the volume, and remove its label {LOST_WRITES}");
+        found.add(Code::WritesLost, Severity::Warning, &volume.name, "", &action);
     }
 }
 

@@ -49,20 +49,20 @@ impl ClusterMap {
 
     /// Checks that `host` may write `volume` beside the volume's other hosts.
     ///
-    /// `shared` is `None` in the commands of 0.3.0. That release has checked for other writers before it attached one of its
-    /// own names, and its Cinder driver attaches a second host for each migration.
+    /// `shared` is `None` in the commands of 0.3.0. That release has checked a mount, a mapping or a claim by itself, and a guest
+    /// against all but the hosts that operators name. Its Cinder driver attaches a second host for each migration.
     ///
     /// # Errors
     /// The refusal names another writer.
     pub fn check_writer(&self, volume: &Volume, host: &Nqn, shared: Option<bool>) -> Result<(), Refusal> {
         let is_named = self.is_named_by_operator(host);
-        let is_asked = shared.unwrap_or(!is_named || volume.is_of_cinder());
+        let others = volume.other_writers(host);
+        let named = others.filter(|other| self.is_named_by_operator(other)).count();
+        let was_checked = is_connected_by_weft(host) || !is_named && named == 0;
+        let is_asked = shared.unwrap_or(was_checked || volume.is_of_cinder());
         // A repeated mount would open a file system again, and any other repetition changes nothing.
         let is_repeated = volume.allowed_hosts.contains(host) && !is_connected_by_weft(host);
-        let mut named = volume
-            .other_writers(host)
-            .filter(|other| self.is_named_by_operator(other));
-        let joins_shared_volume = is_named && named.nth(1).is_some();
+        let joins_shared_volume = is_named && named > 1;
         match volume.other_writers(host).next() {
             Some(other) if !(is_asked || is_repeated || joins_shared_volume) => {
                 Err(self.second_writer(volume, other))

@@ -11,13 +11,11 @@ use weft_client::VolumeChange;
 use weft_host::{Host, mounts, page_cache, users};
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
+use weft_state::labels::LOST_WRITES;
 use weft_state::map::Volume;
 
 use super::{ConnectionArgs, plain_nqn};
 use crate::{Result, Session};
-
-/// The label's key.
-pub(super) const LOST_WRITES: &str = "lost-writes";
 
 /// Returns the file that keeps the error until the cluster has the label.
 fn note_file(connection: &ConnectionArgs, subnqn: &Nqn) -> PathBuf {
@@ -44,9 +42,12 @@ impl Session {
             return Ok(());
         };
         let own = plain_nqn(None)?;
-        // The writes of a machine that was detached are meant to fail, and the volume has another user by now.
-        let volume = volume_of(&map, subnqn)
-            .filter(|volume| volume.allowed_hosts.iter().any(|host| host.plain() == own));
+        // If another machine has taken the volume over, the writes were meant to fail.
+        let is_taken_over = |volume: &Volume| {
+            let hosts = &volume.allowed_hosts;
+            !hosts.is_empty() && hosts.iter().all(|host| host.plain() != own)
+        };
+        let volume = volume_of(&map, subnqn).filter(|volume| !is_taken_over(volume));
         match volume {
             Some(volume) if self.label(volume).await.is_err() => Ok(()),
             _ => Ok(mounts::remove(&file)?),
@@ -90,7 +91,7 @@ impl Session {
             "WRITES WERE LOST: cached writes to volume {name} have failed, as in a full pool, so its contents may be wrong"
         );
         let hint = format!(
-            "to map it, for example to write the data again, run `weft volume set {name} --unlabel {LOST_WRITES}`"
+            "to use it, for example to write the data again, run `weft volume set {name} --unlabel {LOST_WRITES}`"
         );
         Err(weft_client::Error::refused(message).with_hint(hint).into())
     }

@@ -16,7 +16,6 @@ use weft_proto::nqn::Nqn;
 use weft_proto::tcp::Digests;
 use weft_state::ClusterMap;
 
-use super::lost_writes::LOST_WRITES;
 use super::{
     ConnectionArgs, Unit, check_root, connect, helper, plain_nqn, resolved, target, warn_of_missing_paths,
 };
@@ -507,7 +506,7 @@ impl Session {
         if let Some(error) = write_error {
             return Err(anyhow!(
                 "WRITES WERE LOST: cached writes to {} have failed ({error}), and their program was not told; see whether the \
-                 pool is full with `weft health`. The volume is mapped again only once its label {LOST_WRITES} is removed",
+                 pool is full with `weft health`, and write the data again",
                 link.key()
             )
             .into());

@@ -77,6 +77,8 @@ fn the_drivers_of_the_former_release_migrate_and_its_command_line_is_refused() {
     let [[first, second], own @ ..] = names(&cluster);
     cluster.accept(allow(&first, None));
     cluster.refuses(allow(&second, None), "second writer");
+    cluster.refuses(allow(&own[2][0], None), "second writer");
+    let mut cluster = cluster_with("v", Level::MAX);
     for host in own.as_flattened() {
         cluster.accept(allow(host, None));
     }
