@@ -17,6 +17,8 @@ class Health:
     def __init__(self, site):
         self.site = site
         self.seen = {}
+        # Findings that stay over several steps, each with its subjects.
+        self.standing = {}
         self.stopping = threading.Event()
         self.thread = threading.Thread(target=self.watch, daemon=True)
         self.thread.start()
@@ -43,7 +45,7 @@ class Health:
     def expect(self, *, may=(), seconds=300, **subjects):
         """Waits until health has exactly these codes, each with these subjects, apart from the codes in `may`."""
         deadline = time.monotonic() + seconds
-        expected = {code: sorted(names) for code, names in subjects.items()}
+        expected = {code: sorted(names) for code, names in (self.standing | subjects).items()}
         while True:
             checks = self.findings()
             if {code: sorted(check["subjects"]) for code, check in checks.items() if code not in may} == expected:

@@ -184,6 +184,9 @@ class Story:
         assert self.site.attempt("rebuild", "watch").returncode == 0
         self.weft("node", "remove", server.name)
         self.database.remove_path(server.address)
+        exposed = self.health.findings()["secret_exposed"]["subjects"]
+        assert exposed[:2] == [HOST, self.mount_host] and exposed[2].startswith("cluster key"), exposed
+        self.health.standing["secret_exposed"] = exposed
         self.health.expect(may=CAPACITY)
 
     def add_a_second_site(self):
@@ -246,6 +249,7 @@ class Story:
             load.mount.mount()
         for host in self.secrets:
             self.weft("host", "secret", "finish", host)
+        del self.health.standing["secret_exposed"]
 
         # A repository keeps its key, so a new key needs a new one. The restarts also make each path reconnect.
         self.weft("backup", "schedule", "remove", "--pool", "default", "-r", "first")
@@ -313,11 +317,11 @@ class Story:
             target.weft("replication", "promote", "db")
             self.start_database(target)
             # Only the first site has a schedule.
-            assert ("backups_stopped" in self.healths[target].findings()) == (target is self.standby)
+            stopped = {"backups_stopped": ["db"]} if target is self.standby else {}
             self.check_hosts()
             source.weft("replication", "sync", "db", "--wait")
             assert source.weft("replication", "status", "db")["diverged"] == []
-            self.healths[self.standby].expect()
+            self.healths[self.standby].expect(**stopped)
             self.health.expect(may=CAPACITY)
 
     def check_database(self):
