@@ -134,6 +134,23 @@ def test_an_operators_snapshot_or_hold_keeps_a_volume_and_the_log_says_why(cloud
     assert cloud.delete(volume) == "gone"
 
 
+def test_a_migration_shares_a_volume_and_a_host_that_cinder_does_not_know_keeps_it(cloud):
+    volume = cloud.create()
+    source = cloud.attach(volume, HOST)
+    instance = cloud.call("GET", f"/attachments/{source}")["attachment"]["instance"]
+    new = {"volume_uuid": volume, "instance_uuid": instance}
+    cloud.connect(cloud.call("POST", "/attachments", {"attachment": new})["attachment"]["id"], OTHER_HOST)
+    assert cloud.hosts(volume) == [HOST, OTHER_HOST]
+    cloud.detach(source)
+    wait_until(lambda: cloud.hosts(volume) == [OTHER_HOST])
+
+    cloud.act(volume, "os-reset_status", status="available", attach_status="detached")
+    with pytest.raises(AssertionError):
+        cloud.attach(volume, HOST)
+    assert cloud.hosts(volume) == [OTHER_HOST]
+    assert "second writer" in cloud.log()
+
+
 def test_a_host_keeps_its_access_until_its_last_instance_detaches(cloud):
     volume = cloud.create(cloud.volume_type(multiattach=True))
     first, second, elsewhere = (cloud.attach(volume, host) for host in (HOST, HOST, OTHER_HOST))

@@ -108,7 +108,7 @@ fn running_attachments_get_secrets_and_tls_and_then_all_hosts_need_a_secret() {
 
     run(
         &agents,
-        &format!("volume attach v --host {HOSTNQN} --no-authentication"),
+        &format!("volume attach v --shared --host {HOSTNQN} --no-authentication"),
     );
     assert_eq!(
         check(&agents, "host_without_secret").unwrap()["subjects"],
@@ -121,13 +121,13 @@ fn running_attachments_get_secrets_and_tls_and_then_all_hosts_need_a_secret() {
     );
     expect_refusal(
         &agents,
-        &format!("volume attach v --host {HOSTNQN} --from 127.0.0.1"),
+        &format!("volume attach v --shared --host {HOSTNQN} --from 127.0.0.1"),
         4,
         "which this cluster requires",
     );
     wait_for_denial(&agents, "v", &json!(HOSTNQN), "which this cluster requires");
     assert_eq!(
-        run(&agents, &format!("volume attach v --host {HOSTNQN}"))["proof"],
+        run(&agents, &format!("volume attach v --shared --host {HOSTNQN}"))["proof"],
         "secret"
     );
 }

@@ -150,7 +150,7 @@ fn a_renamed_volume_keeps_its_nqn_its_data_and_its_guest() {
     let socket = folder.path().join("guest.sock");
     let path = socket.to_str().unwrap();
     agents
-        .weft_ok(&["volume", "attach", "a", "--vfio-user", path])
+        .weft_ok(&["volume", "attach", "a", "--shared", "--vfio-user", path])
         .unwrap();
 
     let renamed = agents.weft_json(&words("volume rename a b")).unwrap();
@@ -198,7 +198,7 @@ fn a_renamed_volume_keeps_its_nqn_its_data_and_its_guest() {
     assert!(!socket.exists());
 
     agents
-        .weft_ok(&["volume", "attach", "c", "--vfio-user", path])
+        .weft_ok(&["volume", "attach", "c", "--shared", "--vfio-user", path])
         .unwrap();
     agents.weft_ok(&words("volume delete c --force")).unwrap();
     agents

@@ -121,9 +121,36 @@ fn a_mounted_volume_keeps_its_files_through_the_death_of_its_owner() {
     let files = ["before", "after"].map(|name| fs::read(directory.join(name)).unwrap());
     run(&agents, &line("unmount"));
     assert!(common::pattern(1, 1) == files[0] && common::pattern(2, 1) == files[1]);
-    assert_eq!(fs::read_dir(&state).unwrap().count(), 0);
+    let left = fs::read_dir(&state)
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name());
+    assert_eq!(Vec::from_iter(left), ["boot-key"]);
     common::attach(&agents, "v");
     expect_refusal(&agents, &line("mount"), 4, "is in use by");
+}
+
+#[test]
+#[ignore = "needs root, FUSE and loop devices"]
+fn each_boot_mounts_under_another_name_so_that_a_clone_fences_its_original() {
+    let folder = folder();
+    let agents = common::cluster(folder.path(), 3, 128);
+    run(&agents, "volume create v --size 16MiB --ec 2+1");
+    let top = folder.path().display();
+    let line =
+        |verb: &str, boot: &str| format!("volume {verb} v {top}/mnt --attach fuse --state-dir {top}/{boot}");
+    let original = run(&agents, &(line("mount", "first") + " --mkfs ext4"))["host"].take();
+    run(&agents, &line("unmount", "first"));
+    // The original has its access, and is not connected at the moment.
+    let name = original.as_str().unwrap();
+    run(
+        &agents,
+        &format!("volume attach v --host {name} --no-authentication"),
+    );
+    let clone = run(&agents, &line("mount", "second"))["host"].take();
+    let allowed = run(&agents, "volume show v")["allowed_hosts"].take();
+    run(&agents, &line("unmount", "second"));
+    assert_ne!(clone, original);
+    assert_eq!(allowed, serde_json::json!([clone]));
 }
 
 #[test]
@@ -159,13 +186,13 @@ fn a_mount_is_known_by_its_volume_and_not_by_a_name() {
         &agents,
         &(line("mount", "db", "db", "state") + " -o ro"),
         1,
-        "mounted for writing",
+        "with other options",
     );
     expect_refusal(
         &agents,
         &format!("volume attach db --vfio-user {top}/guest"),
         4,
-        "has mounted volume db",
+        "volume db is in use by nqn.2026-11.io.weft:host:",
     );
 
     run(&agents, "volume rename db old");
