@@ -138,8 +138,10 @@ def test_a_migration_shares_a_volume_and_a_host_that_cinder_does_not_know_keeps_
     volume = cloud.create()
     source = cloud.attach(volume, HOST)
     instance = cloud.call("GET", f"/attachments/{source}")["attachment"]["instance"]
-    new = {"volume_uuid": volume, "instance_uuid": instance}
-    cloud.connect(cloud.call("POST", "/attachments", {"attachment": new})["attachment"]["id"], OTHER_HOST)
+    # In a live migration Nova creates the second attachment together with its connector.
+    connector = {"nqn": OTHER_HOST, "ip": "127.0.0.1", "host": "compute2"}
+    new = {"volume_uuid": volume, "instance_uuid": instance, "connector": connector}
+    cloud.call("POST", "/attachments", {"attachment": new})
     assert cloud.hosts(volume) == [HOST, OTHER_HOST]
     cloud.detach(source)
     wait_until(lambda: cloud.hosts(volume) == [OTHER_HOST])
