@@ -121,10 +121,7 @@ fn a_mounted_volume_keeps_its_files_through_the_death_of_its_owner() {
     let files = ["before", "after"].map(|name| fs::read(directory.join(name)).unwrap());
     run(&agents, &line("unmount"));
     assert!(common::pattern(1, 1) == files[0] && common::pattern(2, 1) == files[1]);
-    let left = fs::read_dir(&state)
-        .unwrap()
-        .map(|entry| entry.unwrap().file_name());
-    assert_eq!(Vec::from_iter(left), ["boot-key"]);
+    assert_eq!(fs::read_dir(&state).unwrap().count(), 0);
     common::attach(&agents, "v");
     expect_refusal(&agents, &line("mount"), 4, "is in use by");
 }
@@ -133,7 +130,7 @@ fn a_mounted_volume_keeps_its_files_through_the_death_of_its_owner() {
 #[ignore = "needs root, FUSE and loop devices"]
 fn each_boot_mounts_under_another_name_so_that_a_clone_fences_its_original() {
     let folder = folder();
-    let agents = common::cluster(folder.path(), 3, 128);
+    let agents = common::secure_cluster(folder.path(), 3, 128);
     run(&agents, "volume create v --size 16MiB --ec 2+1");
     let top = folder.path().display();
     let line =

@@ -9,8 +9,8 @@ use weft_host::{Host, Target};
 use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
 use weft_security::machine;
+use weft_state::ClusterMap;
 use weft_state::hosts::{MOUNT_PREFIX, Network};
-use weft_state::{ClusterMap, Feature};
 
 use super::{host_name, secret_file};
 use crate::{Result, Session};
@@ -54,8 +54,7 @@ impl Session {
     ) -> Result<HostSpec> {
         let connected = local.filter(|local| host.device(local).is_some());
         // An administrator's secrets for the plain name may include a TLS key, which a new name would do without.
-        let is_plain =
-            !map.supports(Feature::HostProofs) || map.has_secrets(plain) || secret_file::is_for(plain);
+        let is_plain = !map.issues_proofs() || map.has_secrets(plain) || secret_file::is_for(plain);
         let is_fuse = connected.is_some_and(|local| host.transport(local).is_none());
         let is_bound = map.issues_proofs() && !is_fuse && !host.can_authenticate(transport);
         let name = match connected {
@@ -64,7 +63,7 @@ impl Session {
             // Each credential creates a host of its own. So does each boot and each clone, whose mount therefore fences the
             // original. Each kind of proof has its name, so that the volumes can change to a secret one by one.
             None => {
-                let credential = self.client.presented_credential().filter(|_| map.issues_proofs());
+                let credential = self.client.presented_credential();
                 let token = credential.map(|credential| credential.key().to_token());
                 let parts = [token, hardware(), Some(host.boot_key()?)];
                 let key = String::from_iter(parts.into_iter().flatten());
