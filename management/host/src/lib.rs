@@ -368,7 +368,7 @@ impl Host {
     /// Checks that a volume is not connected with other digests than those `wanted`.
     ///
     /// # Errors
-    /// They say how to change the digests.
+    /// The volume is connected with other digests.
     pub fn check_digests(&self, volume: &str, wanted: Option<Digests>) -> anyhow::Result<()> {
         ensure!(
             self.device(volume).is_none()

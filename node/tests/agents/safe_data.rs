@@ -181,7 +181,8 @@ fn a_guaranteed_volume_is_written_whole_after_another_has_filled_the_pool() {
     let kept = attach(&agents, "kept");
     let chunks = (48 << 20) / pattern(0, 1).len() as u64;
     on_host(async {
-        let (thin, kept) = (connect(&agents, &thin).await, connect(&agents, &kept).await);
+        let thin = connect(&agents, &thin).await;
+        let kept = connect(&agents, &kept).await;
         let mut chunk = 0;
         let refusal = loop {
             match write_chunk(&thin, chunk, 1).await {

@@ -145,7 +145,8 @@ impl ClusterState {
         &self,
         volumes: impl Iterator<Item = &'a Volume>,
     ) -> Result<(), Refusal> {
-        let (mut bytes, mut raw_bytes) = (0, 0);
+        let mut bytes = 0;
+        let mut raw_bytes = 0;
         for volume in volumes.filter(|volume| volume.is_guaranteed()) {
             let usage = self
                 .layouts
