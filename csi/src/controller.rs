@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tonic::{Code, Request, Response, Status};
-use weft_client::{Authentication, Client, HostSpec, Limit};
+use weft_client::{Authentication, Client, HostSpec};
+use weft_message::Reason;
 use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
 use weft_proto::units::MIB;
@@ -322,10 +323,10 @@ impl Controller for ControllerService {
             self.client
                 .resize_volume(id, size)
                 .await
-                .map_err(|error| match error.limit() {
+                .map_err(|error| match error.reason() {
                     // The resizer takes this code for final, and retries the other codes.
-                    Some(Limit::Size) => status_with(Code::OutOfRange)(error),
-                    Some(Limit::Room) | None => status(error),
+                    Reason::TooLarge { .. } => status_with(Code::OutOfRange)(error),
+                    _ => status(error),
                 })?;
         }
         // A raw device needs the node too, because a loop device does not follow by itself.

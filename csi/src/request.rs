@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tonic::{Code, Response, Status};
 use weft_client::{ErrorKind, parse_secret};
 use weft_host::filesystem;
+use weft_message::Reason;
 use weft_proto::nqn::escape;
 use weft_proto::units::MIB;
 use weft_state::secrets::{Kind, SecretSet};
@@ -43,12 +44,14 @@ pub(crate) fn status_with(refused: Code) -> impl Fn(weft_client::Error) -> Statu
             ErrorKind::Unreachable => Code::Unavailable,
             ErrorKind::Other => Code::Internal,
         };
-        // The list of other volumes in such a message is not for the user who sees this one's events.
-        let message = error.to_string();
-        let message = message
-            .split_once(" not found;")
-            .map_or(message.clone(), |(what, _)| format!("{what} not found"));
-        Status::new(code, message)
+        match error.reason() {
+            // The names of other objects are not for the user who sees this volume's events.
+            Reason::NotFound {
+                noun: Some(noun),
+                name: Some(name),
+            } => Status::new(code, format!("{noun} `{name}` not found")),
+            _ => Status::new(code, error.to_string()),
+        }
     }
 }
 
@@ -65,7 +68,7 @@ pub(crate) fn unless_gone<T>(result: weft_client::Result<T>) -> Result<()> {
 }
 
 pub(crate) fn invalid(message: impl AsRef<str>) -> Status {
-    Status::invalid_argument(escape(message.as_ref()))
+    Status::invalid_argument(weft_message::shorten(&escape(message.as_ref())))
 }
 
 /// Converts an error of this machine.

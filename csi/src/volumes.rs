@@ -1,8 +1,9 @@
 //! Creating, changing and listing volumes.
 
 use tonic::{Code, Status};
-use weft_client::{Client, ErrorKind, Limit, ProtectionInfo, VolumeDetails, VolumeSpec, VolumeState};
+use weft_client::{Client, ErrorKind, ProtectionInfo, VolumeDetails, VolumeSpec, VolumeState};
 use weft_host::{filesystem, format};
+use weft_message::Reason;
 use weft_state::ClusterMap;
 use weft_state::map::Volume;
 use weft_state::model::Operation;
@@ -88,11 +89,11 @@ async fn check_source_type(client: &Client, usages: &[Usage], source: &str) -> R
 
 /// The provisioner waits for minutes after `InvalidArgument`, so that code is only for requests that can never succeed.
 fn creation_status(error: weft_client::Error, exists: bool) -> Status {
-    let refused = match error.limit() {
+    let refused = match error.reason() {
         _ if exists => Code::AlreadyExists,
-        Some(Limit::Room) => Code::ResourceExhausted,
-        Some(Limit::Size) => Code::OutOfRange,
-        None => Code::FailedPrecondition,
+        Reason::NoRoom { .. } | Reason::TooFewDomains { .. } => Code::ResourceExhausted,
+        Reason::TooLarge { .. } => Code::OutOfRange,
+        _ => Code::FailedPrecondition,
     };
     match status_with(refused)(error) {
         // The pool is missing. The specification keeps `NotFound` for the source, which the caller has found already.

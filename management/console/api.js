@@ -3,8 +3,10 @@
 /**
  * @typedef {{reads_per_second: number, writes_per_second: number, read_bytes_per_second: number,
  *   write_bytes_per_second: number, read_latency_micros: number, write_latency_micros: number}} Io
- * @typedef {{code: string, severity: string, message: string, action: string, subjects: string[], count: number,
- *   causes?: string[]}} Check
+ * @typedef {{operation: string, arguments: string[], options: {name: string, value: string | null}[]}} Step
+ * @typedef {{words?: string, separator?: string, step?: Step, option?: string, options?: Step["options"]}} Part
+ * @typedef {{code: string, severity: string, message: string, summary: string, details: string[], action: string,
+ *   advice: Part[], subjects: string[], count: number, causes?: string[]}} Check
  * @typedef {{status: string, checks: Check[]}} Health
  * @typedef {{name: string | null, ec: string, usable_bytes: number, stored_bytes: number | null,
  *   outage_bytes: number | null, rebuild_room_bytes: number | null,
@@ -26,7 +28,8 @@
  *   written_bytes_per_day: number | null, device: string | null}} Drive
  * @typedef {{servers: number, drives: number}} Failures
  * @typedef {Failures & {racks: number}} Strength
- * @typedef {{cause: string, state: string, at_risk: boolean, remaining_bytes: number, message: string, action: string}} Gap
+ * @typedef {{cause: string, state: string, at_risk: boolean, remaining_bytes: number, message: string, action: string,
+ *   advice: Part[]}} Gap
  * @typedef {{promised: Strength, achieved: Strength, encrypted: boolean, pools: string[], damaged: boolean, gaps: Gap[]}} Protection
  * @typedef {{max_iops: number, max_bytes_per_second: number, burst_ms: number, weight: number}} Limits
  * @typedef {{name: string, uuid: string, state: string, health: string | null, failures_to_spare: number | null, pool: string,
@@ -54,39 +57,35 @@
  *   max_bytes_per_second: number, paused: boolean, recovery_point: {name: string, taken_at: number} | null, lag_seconds: number | null,
  *   behind: boolean, bytes_per_second: number, left_bytes: number | null, problem: string | null,
  *   damage: string | null}} Replication
- * @typedef {{error: string, hint: string | null}} Failure
+ * @typedef {{error: string, code: string, advice: Part[]}} Failure
  * @typedef {{id: string, kind: string, subject: string, state: string, remaining_bytes: number | null,
  *   message: string | null, result: any, failure: Failure | null}} Task
  * @typedef {{sequence: number, time: number, kind: string, subject: string, message: string, cause: string | null,
- *   actor: string | null}} ClusterEvent
+ *   noun: string | null, health: string | null, actor: string | null}} ClusterEvent
  * @typedef {{credential: string | null, role: string | null}} Caller
  */
 
 const SESSION = "weft-session";
 
 export class ApiError extends Error {
-  /** @param {string} message @param {number} status 0 if the agent did not reply */
-  constructor(message, status) {
+  /** @param {string} message @param {number} status 0 if the agent did not reply @param {Failure} [failure] */
+  constructor(message, status, failure) {
     super(message);
     this.status = status;
+    this.code = failure?.code;
+    this.advice = failure?.advice ?? [];
   }
 }
 
-/** @param {Failure} failure */
-export function explain({ error, hint }) {
-  // An error lists all objects of the kind that was not found, and the console has pages for that.
-  return [error.replace(/(` not found); [a-z ]+: .*/, "$1"), hint].filter(Boolean).join(": ");
-}
-
 /**
- * Returns the warnings in the values of `Weft-Warning`. The browser has joined the values with commas, which warnings contain
- * too, and the agent has escaped quotes and all that is not printable ASCII.
+ * Returns the text of `Weft-Warning`, in which the agent has escaped quotes and all that is not printable ASCII. The browser has
+ * joined the header's values with commas.
  * @param {string} joined
  */
 export function parseWarnings(joined) {
   /** @param {string} escape @param {string | undefined} code @param {string | undefined} quoted */
   const unescape = (escape, code, quoted) => (code ? String.fromCodePoint(parseInt(code, 16)) : (quoted ?? escape));
-  return joined.split(/, (?=volume |the other site)/).map((warning) => warning.replace(/\\(?:u\{([0-9a-f]+)\}|(["'\\]))/g, unescape));
+  return joined.replace(/\\(?:u\{([0-9a-f]+)\}|(["'\\]))/g, unescape);
 }
 
 /** @returns {{id: string, token: string} | null} */
@@ -132,7 +131,7 @@ async function send(method, target, body, token = session()?.token) {
   const warnings = response.headers.get("Weft-Warning");
   if (warnings) window.dispatchEvent(new CustomEvent("weft-warned", { detail: parseWarnings(warnings) }));
   if (response.ok) return { status: response.status, result };
-  throw new ApiError(result?.error ? explain(result) : `HTTP status ${response.status}`, response.status);
+  throw new ApiError(result?.error ?? `HTTP status ${response.status}`, response.status, result ?? undefined);
 }
 
 /** Returns all pages of a list. @template T @param {string} target @returns {Promise<T[]>} */

@@ -1,7 +1,8 @@
 // Forms that ask before something is changed.
 
+import { explain } from "./advice.js";
 import { ApiError } from "./api.js";
-import { button, h, muted, paragraph, prose } from "./dom.js";
+import { button, h, muted, paragraph } from "./dom.js";
 
 /** @typedef {import("./dom.js").Child} Child */
 /** @typedef {(field: string) => string} Values */
@@ -43,7 +44,7 @@ export function form(body, action, submit, other) {
     [confirm.disabled, problem.hidden] = [true, true];
     const data = new FormData(element);
     await submit((name) => String(data.get(name) ?? "").trim()).catch((/** @type {Error} */ error) => {
-      problem.replaceChildren(h("span", {}, ...prose(error.message)));
+      problem.replaceChildren(h("span", {}, ...explain(error.message, error instanceof ApiError ? error.advice : [])));
       problem.hidden = false;
     });
     confirm.disabled = false;
@@ -77,11 +78,10 @@ export function askWithConsent(title, body, action, submit) {
   let shown = "";
   ask(title, [...body, offer], action, (value) => submit(value, {}).catch((/** @type {Error} */ error) => {
     if (error.message === shown && value("consent")) return submit(value, { allow_less_protection: true });
-    const needsConsent = error instanceof ApiError && error.status === 409 && error.message.includes("`allow_less_protection`");
+    const needsConsent = error instanceof ApiError && error.code === "less_protection";
     shown = needsConsent ? error.message : "";
     offer.replaceChildren(...(needsConsent ? [checkbox("consent", "Accept less protection for the volumes named below")] : []));
-    // The advice names a field of the request, for which the checkbox stands.
-    throw needsConsent ? new Error(error.message.replace(/; give `allow_less_protection`[^;]*/, "")) : error;
+    throw error;
   }));
 }
 

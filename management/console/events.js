@@ -3,7 +3,7 @@
 import { href, hrefWith, parameter } from "./address.js";
 import { h, heading, joined, muted, section, span } from "./dom.js";
 import { count, plural, time } from "./format.js";
-import { arrange, earliest, healthAfter, latest, readHistory } from "./history.js";
+import { arrange, earliest, latest, readHistory } from "./history.js";
 import { shortLink } from "./links.js";
 import { chip, listingCard, table } from "./listing.js";
 import { maySeeAllPools } from "./roles.js";
@@ -37,16 +37,17 @@ const PREDICATES = new Map([
   ["drive_out", "were marked out"],
 ]);
 
-/** A message reads "NOUN SUBJECT PREDICATE". @param {ClusterEvent} event */
-function nounOf({ message, subject }) {
-  return NOUNS.find((noun) => message.startsWith(`${noun} ${subject} `));
+/** @param {ClusterEvent} event */
+function nounOf(event) {
+  return NOUNS.find((noun) => noun === event.noun);
 }
 
-/** @param {ClusterEvent} event */
+/** Links the subject where the message first has it as a word. @param {ClusterEvent} event */
 function sentence(event) {
   const noun = nounOf(event);
-  if (!noun) return span(event.message);
-  return span(`${noun} `, shortLink(noun, event.subject), event.message.slice(`${noun} ${event.subject}`.length));
+  const at = event.message.indexOf(` ${event.subject} `) + 1;
+  if (!noun || at === 0) return span(event.message);
+  return span(event.message.slice(0, at), shortLink(noun, event.subject), event.message.slice(at + event.subject.length));
 }
 
 /** @param {ClusterEvent[]} events similar ones */
@@ -54,7 +55,7 @@ function summary(events) {
   const first = earliest(events);
   const noun = nounOf(first);
   const subjects = [...new Set(events.map((event) => event.subject))];
-  const health = healthAfter(first);
+  const { health } = first;
   const predicate = health ? `became ${health}` : (PREDICATES.get(`${first.kind} ${first.cause}`) ?? PREDICATES.get(first.kind));
   const counted = `${count(events.length)} × ${first.kind.replaceAll("_", " ")}`;
   const text = noun && predicate && subjects.length > 1 ? `${plural(subjects.length, noun)} ${predicate}` : counted;
@@ -113,7 +114,7 @@ export async function recentEvents(caller) {
 /** @param {import("./api.js").Caller} caller @param {Noun} noun @param {string} subject */
 export async function eventsOf(caller, noun, subject) {
   if (!maySeeAllPools(caller)) return () => null;
-  const own = (await readHistory()).filter((event) => event.subject === subject && nounOf(event) === noun);
+  const own = (await readHistory()).filter((event) => event.subject === subject && (event.noun ?? noun) === noun);
   return () => eventsCard("Events", oneByOne(own.slice(-RECENT)), { subject });
 }
 

@@ -1,5 +1,6 @@
 // The verdict: each cause with its consequences, and one next step.
 
+import { actionOf } from "./advice.js";
 import { badge, h, joined, muted, present, prose, span } from "./dom.js";
 import { count } from "./format.js";
 import { isGenerated, shortLink, volumesLink } from "./links.js";
@@ -44,28 +45,6 @@ function rank({ cause, consequences, severity }) {
   return consequences.length > 0 || CAUSES.test(cause.code) ? 0 : 1;
 }
 
-/**
- * Takes apart a message of the form "SUMMARY: NAME (DETAIL), NAME (DETAIL) and 7 more". Returns null for any other.
- * @param {Check} check @returns {{summary: string, named: {name: string, detail: string}[]} | null}
- */
-function parse({ message, subjects }) {
-  const start = message.indexOf(`: ${subjects[0]}`);
-  if (start < 0) return null;
-  let rest = message.slice(start + 2).replace(/ and \d+ more$/, "");
-  const named = [];
-  for (const [index, name] of subjects.entries()) {
-    rest = rest.slice(name.length);
-    const next = rest.indexOf(`${rest.startsWith(" (") ? ")" : ""}, ${subjects[index + 1]}`);
-    const end = next < 0 ? rest.length : rest.indexOf(",", next);
-    const detail = /^(?: \((.*)\))?$/.exec(rest.slice(0, end));
-    if (!detail) return null;
-    named.push({ name, detail: detail[1] ?? "" });
-    if (next < 0) break;
-    rest = rest.slice(end + 2);
-  }
-  return { summary: message.slice(0, start), named };
-}
-
 /** Returns the filter for the volumes of a check. A check lists only the first 100. @param {Check} check @returns {Record<string, string>} */
 function filterOf({ code }) {
   const state = /^volume_(lost|critical|degraded)$/.exec(code)?.[1];
@@ -75,18 +54,18 @@ function filterOf({ code }) {
 /** @param {Check} check @returns {HTMLElement[]} */
 function statement(check) {
   const noun = SUBJECTS.find(([, codes]) => codes.test(check.code))?.[0];
-  const parsed = parse(check);
-  if (!noun || !parsed) return [span(...prose(check.message))];
+  const named = check.details.map((detail, index) => ({ name: check.subjects[index], detail }));
+  if (!noun || named.length === 0) return [span(...prose(check.message))];
   /** @param {number} shown */
   const more = (shown) => shown < check.count && ` and ${count(check.count - shown)} more`;
   if (noun !== "volume" || check.count <= NAMED_MAX) {
-    const names = parsed.named.map(({ name, detail }) => span(shortLink(noun, name), ...prose(detail && ` (${detail})`)));
-    return [span(`${parsed.summary}: `, joined(names), more(names.length))];
+    const names = named.map(({ name, detail }) => span(shortLink(noun, name), ...prose(detail && ` (${detail})`)));
+    return [span(`${check.summary}: `, joined(names), more(names.length))];
   }
   const names = check.subjects.filter((name) => !isGenerated(name)).slice(0, NAMED_MAX).map((name) => shortLink(noun, name));
-  const details = present([...new Set(parsed.named.map(({ detail }) => detail))]).slice(0, NAMED_MAX);
+  const details = present([...new Set(named.map(({ detail }) => detail))]).slice(0, NAMED_MAX);
   return present([
-    span(volumesLink(filterOf(check), `${count(check.count)} ${parsed.summary}`), names.length > 0 && span(": ", joined(names), more(names.length))),
+    span(volumesLink(filterOf(check), `${count(check.count)} ${check.summary}`), names.length > 0 && span(": ", joined(names), more(names.length))),
     details.length > 0 && h("span", { class: "muted" }, ...prose(`for example: ${details.join(" · ")}`)),
   ]);
 }
@@ -97,7 +76,7 @@ function finding({ cause, consequences, severity }) {
   const key = (check) => `${check.code} ${check.severity}`;
   return h("div", { class: "finding", "data-key": key(cause) }, badge(severity, severity), ...statement(cause),
     ...consequences.map((check) => h("div", { class: "effect", "data-key": key(check) }, ...statement(check))),
-    cause.action && h("span", { class: "muted" }, ...prose(cause.action)));
+    cause.action && h("span", { class: "muted" }, ...actionOf(cause)));
 }
 
 /** @param {import("./api.js").Health} health @param {import("./dom.js").Child} [summary] */

@@ -47,14 +47,9 @@ export async function readHistory() {
   return all;
 }
 
-/** Returns the health that a volume has after the event, if that is its news. @param {ClusterEvent} event */
-export function healthAfter(event) {
-  return event.kind === "volume_health_changed" ? / is (\w+);/.exec(event.message)?.[1] : undefined;
-}
-
 /** @param {ClusterEvent} event */
 function likeness(event) {
-  return JSON.stringify([event.kind, event.cause, event.actor, healthAfter(event)]);
+  return JSON.stringify([event.kind, event.cause, event.actor, event.health]);
 }
 
 /** Groups similar events, in the order of each group's first. @param {ClusterEvent[]} events @param {number} pause in seconds */

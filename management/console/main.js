@@ -188,6 +188,6 @@ function navigate() {
 
 window.addEventListener("hashchange", navigate);
 window.addEventListener("weft-changed", refresh);
-window.addEventListener("weft-warned", (event) => showWarnings([...warnings, .../** @type {CustomEvent<string[]>} */ (event).detail]));
+window.addEventListener("weft-warned", (event) => showWarnings([...warnings, /** @type {CustomEvent<string>} */ (event).detail]));
 document.addEventListener("visibilitychange", refresh);
 navigate();

@@ -1,6 +1,7 @@
 // Work on backups, which the agent that serves this page runs as tasks.
 
-import { call, explain, list, path } from "./api.js";
+import { explain } from "./advice.js";
+import { call, list, path } from "./api.js";
 import { announceChange, ask, tell } from "./dialogs.js";
 import { badge, button, card, h, paragraph, prose, span, update } from "./dom.js";
 import { bytes, plural } from "./format.js";
@@ -32,7 +33,7 @@ OUTCOMES.set("prune", ({ result }) => ({
 
 /** @param {Task} task */
 function progress(task) {
-  if (task.failure) return span(badge("error", "failed"), " ", ...prose(explain(task.failure)));
+  if (task.failure) return span(badge("error", "failed"), " ", ...explain(task.failure.error, task.failure.advice));
   const outcome = task.state === "done" && OUTCOMES.get(task.kind)?.(task);
   if (outcome) return span(outcome.isGood ? badge("ok", "done") : badge("error", "problem"), " ", outcome.text);
   return span(badge("note", task.state), task.remaining_bytes !== null && ` ${bytes(task.remaining_bytes)} left`, task.message && ` ${task.message}`);

@@ -1,10 +1,11 @@
 // One volume, with its limits and its hosts.
 
 import { href } from "./address.js";
+import { actionOf } from "./advice.js";
 import { call, list, path } from "./api.js";
 import { backupSchedulesOf } from "./backup-schedules.js";
 import { ask, checkbox, confirmLoss, edit, field, input, tell } from "./dialogs.js";
-import { badge, button, card, facts, h, heading, joined, muted, paragraph, prose, section, span } from "./dom.js";
+import { badge, button, card, facts, h, heading, joined, muted, paragraph, section, span } from "./dom.js";
 import { eventsOf } from "./events.js";
 import { bytes, count, interval, latency, orNone, parseCount, parseSize, plural } from "./format.js";
 import { labelsCard } from "./labels.js";
@@ -129,11 +130,12 @@ function losses({ racks, servers, drives }) {
 }
 
 /** @param {import("./api.js").Gap} gap */
-function gapFinding({ cause, state, at_risk, remaining_bytes, message, action }) {
+function gapFinding(gap) {
+  const { cause, state, at_risk, remaining_bytes, message } = gap;
   const isBlocked = ["no_room", "stalled"].includes(state);
   const tone = state !== "declined" && (at_risk || isBlocked) ? "warning" : "note";
   const left = remaining_bytes > 0 && ` (up to ${bytes(remaining_bytes)} to copy)`;
-  return h("div", { class: "finding gap", "data-key": cause }, badge(tone, state.replaceAll("_", " ")), span(message, left), h("span", { class: "muted" }, ...prose(action)));
+  return h("div", { class: "finding gap", "data-key": cause }, badge(tone, state.replaceAll("_", " ")), span(message, left), h("span", { class: "muted" }, ...actionOf(gap)));
 }
 
 /** Shows the leader's verdict on all data of the volume, including data in bases and stores. @param {Volume} volume */

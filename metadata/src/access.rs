@@ -58,7 +58,7 @@ pub fn check_method(path: &str, access: &Access) -> Result<(), Denial> {
         .filter(char::is_ascii_alphanumeric)
         .take(32)
         .collect();
-    access.require(may, &format!("call {method}"))
+    access.require_call(may, format!("call {method}"))
 }
 
 pub(crate) fn is_administrator(peer: &Peer) -> bool {
@@ -75,10 +75,14 @@ pub fn refuse(from: Option<SocketAddr>, denial: &Denial) -> Status {
     );
     let code = match denial {
         Denial::NotKnownYet => Code::Unavailable,
-        Denial::Forbidden(_) | Denial::WrongName(_) => Code::PermissionDenied,
+        Denial::Forbidden(_) | Denial::ForbiddenCall { .. } | Denial::WrongName(_) => Code::PermissionDenied,
         _ => Code::Unauthenticated,
     };
-    let mut status = Status::new(code, denial.to_string());
+    let message = match denial {
+        Denial::ForbiddenCall { peer, .. } => format!("{peer} may not make this request"),
+        _ => denial.to_string(),
+    };
+    let mut status = Status::new(code, message);
     let reason = MetadataValue::from_static(denial.reason());
     status.metadata_mut().insert(REASON_HEADER, reason);
     status

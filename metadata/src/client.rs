@@ -467,7 +467,7 @@ impl MetadataClient {
 
     async fn send_now(&self, proposed: Proposed) -> Result<Reply, ClientError> {
         let proposal = envelope::seal(Kind::PROPOSAL, &proposed);
-        let reply: Reply = self
+        let (sealed, messages) = self
             .ask(|mut stub| {
                 let request = self.claim.request(grpc::ProposeRequest {
                     proposal: proposal.clone(),
@@ -475,13 +475,14 @@ impl MetadataClient {
                 async move {
                     let reply = stub.propose(request).await?.into_inner();
                     attempt(reply.result.map(|result| match result {
-                        grpc::propose_reply::Result::Reply(reply) => Ok(reply),
+                        grpc::propose_reply::Result::Reply(sealed) => Ok((sealed, reply.messages)),
                         grpc::propose_reply::Result::Redirect(redirect) => Err(redirect),
                     }))
                 }
             })
-            .await
-            .and_then(|bytes| open(Kind::PROPOSAL, &bytes))?;
+            .await?;
+        let mut reply: Reply = open(Kind::PROPOSAL, &sealed)?;
+        crate::status::restore_all(reply.messages_mut(), &messages);
         Ok(reply.accepted()?)
     }
 

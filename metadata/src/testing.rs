@@ -130,7 +130,10 @@ impl Metadata for Service {
         };
         leader.changes += u64::from(leader.state.map.version != version);
         let result = grpc::propose_reply::Result::Reply(envelope::seal(Kind::PROPOSAL, &reply));
-        Ok(Response::new(grpc::ProposeReply { result: Some(result) }))
+        Ok(Response::new(grpc::ProposeReply {
+            result: Some(result),
+            messages: Vec::new(),
+        }))
     }
 
     async fn query(

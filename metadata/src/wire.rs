@@ -66,6 +66,15 @@ pub(crate) enum SecurityAnswer {
     Refused(Refusal),
 }
 
+impl SecurityAnswer {
+    pub(crate) fn message_mut(&mut self) -> Option<&mut weft_message::Message> {
+        match self {
+            Self::Refused(refusal) => refusal.message_mut(),
+            _ => None,
+        }
+    }
+}
+
 /// A linearizable read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Query {

@@ -42,6 +42,14 @@ pub enum Denial {
     /// Its role does not allow the call.
     #[error("{0}")]
     Forbidden(String),
+    /// Its role does not allow an internal call, whose name belongs into the log and means nothing to a user.
+    #[error("{peer} may not {call}")]
+    ForbiddenCall {
+        /// The caller.
+        peer: String,
+        /// The method or the command.
+        call: String,
+    },
     /// It lacks the right secret or token.
     #[error("{0}")]
     WrongSecret(String),
@@ -73,7 +81,7 @@ impl Denial {
             Self::Revoked => 3,
             Self::NotKnownYet => 4,
             Self::WrongName(_) => 5,
-            Self::Forbidden(_) => 6,
+            Self::Forbidden(_) | Self::ForbiddenCall { .. } => 6,
             Self::WrongSecret(_) => 7,
             Self::Handshake(_) => 8,
         }]

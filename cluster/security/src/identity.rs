@@ -433,7 +433,7 @@ impl Denial {
         }
         Self::WrongSecret(
             "the agent is in no cluster, and needs its bootstrap secret, which `weft setup` keeps beside the \
-             configuration, as /etc/weft/bootstrap-secret; pass it with --bootstrap-secret-file, or run the command on that server with sudo"
+             configuration, as /etc/weft/bootstrap-secret"
                 .into(),
         )
     }

@@ -130,4 +130,15 @@ impl Access {
             Self::Stranger(_, denial) => Err(denial.clone()),
         }
     }
+
+    /// Like [`Self::require`], for an internal `call` whose name the caller does not get.
+    pub fn require_call(&self, may: impl FnOnce(&Peer) -> bool, call: String) -> Result<(), Denial> {
+        self.require(may, &call).map_err(|denial| match (self, denial) {
+            (Self::Peer(peer), Denial::Forbidden(_)) => Denial::ForbiddenCall {
+                peer: peer.to_string(),
+                call,
+            },
+            (_, denial) => denial,
+        })
+    }
 }

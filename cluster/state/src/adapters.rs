@@ -3,6 +3,7 @@
 //! The map only says where they are. Their attachments are in their own data directories.
 
 use serde::{Deserialize, Serialize};
+use weft_message::message;
 use weft_proto::id::{HostId, NodeId};
 
 use crate::map::NodeState;
@@ -63,12 +64,12 @@ impl ClusterState {
             return Err(invalid("address", "HOST:PORT"));
         }
         let conflict = match self.map.adapters.get(&name) {
-            Some(known) if known.id != adapter.id => format!(
+            Some(known) if known.id != adapter.id => message!(
                 "another adapter is named {name}, at {}; if that one is gone, run `weft adapter remove {name}` first",
                 known.address
             ),
             None if self.map.adapters.len() >= ADAPTERS_MAX => {
-                format!("the cluster has {ADAPTERS_MAX} managed adapters, the most it can have; remove one")
+                message!("the cluster has {ADAPTERS_MAX} managed adapters, the most it can have; remove one")
             }
             known => {
                 let has_changed = known != Some(&adapter);

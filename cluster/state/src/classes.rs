@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use weft_message::message;
 use weft_proto::id::{DriveId, PoolId};
 use weft_proto::media::Media;
 
@@ -143,10 +144,12 @@ impl ClusterState {
         if self.used_mib(id) > 0
             && let Some(pool) = pools.find(|pool| pool.takes(old.class) && !pool.takes(media.class))
         {
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Conflict(message!(
                 "drive {0} holds data, and pool {1} takes no drives of class {2}; add that class with `weft pool set {1} \
                  --class`, or run `weft drive drain {0}` first",
-                drive.name, pool.name, media.class
+                drive.name,
+                pool.name,
+                media.class
             )));
         }
         if let Some(drive) = self.drive_mut(id) {

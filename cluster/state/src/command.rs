@@ -578,4 +578,13 @@ impl Reply {
             reply => Ok(reply),
         }
     }
+
+    /// Returns the messages of the refusals in this reply, in order.
+    pub fn messages_mut(&mut self) -> Vec<&mut weft_message::Message> {
+        match self {
+            Self::Refused(refusal) => Vec::from_iter(refusal.message_mut()),
+            Self::Batch(replies) => replies.iter_mut().flat_map(Self::messages_mut).collect(),
+            _ => Vec::new(),
+        }
+    }
 }

@@ -17,7 +17,6 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{DriveId, IncarnationId, NodeId, VolumeId};
 
@@ -26,6 +25,7 @@ use crate::command::DriveCommand;
 use crate::healing::HealCommand;
 use crate::leader::Cause;
 use crate::map::Origin;
+use crate::redundancy::VolumeHealth;
 use crate::replay::OldFeature;
 use crate::rule::PlacementCommand;
 use crate::salvage::SalvageCommand;
@@ -47,7 +47,7 @@ pub const MESSAGE_BYTES_MAX: usize = 512;
 pub const ACTOR_BYTES_MAX: usize = 64;
 
 /// One entry of the history. Its texts have no control characters.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// The event's number, from 1. Order events by this number, since the time is unreliable if a clock is wrong.
     pub sequence: u64,
@@ -60,6 +60,12 @@ pub struct Event {
     pub subject: String,
     /// What happened, for people. The wording may change between releases.
     pub message: String,
+    /// What the subject is, such as `volume`. `None` in the events that 0.3.0 has recorded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub noun: Option<String>,
+    /// The volume's new health, in events of the kind `volume_health_changed`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<VolumeHealth>,
     /// A stable code for the cause, in events of the kinds `owner_changed` and `node_down`.
     #[serde(default)]
     pub cause: Option<String>,
@@ -172,10 +178,12 @@ pub struct Head {
 }
 
 impl PartialEq for History {
-    // Releases of one level derive the same events, but may word them differently.
+    // Releases of one level derive the same events, but may describe them differently.
     fn eq(&self, other: &Self) -> bool {
         let unworded = |event: &Event| Event {
             message: String::new(),
+            noun: None,
+            health: None,
             ..event.clone()
         };
         self.head == other.head && self.unordered().map(unworded).eq(other.unordered().map(unworded))
@@ -324,8 +332,10 @@ impl Command {
 /// An event without its sequence number and time.
 struct Draft {
     kind: &'static str,
+    noun: String,
     subject: String,
     message: String,
+    health: Option<VolumeHealth>,
     cause: Option<&'static str>,
     /// Replaces the stamp's actor.
     actor: Option<Actor>,
@@ -336,7 +346,9 @@ impl Draft {
     fn new(kind: &'static str, noun: &str, subject: &str, predicate: &str) -> Self {
         Self {
             kind,
+            noun: noun.to_owned(),
             subject: subject.to_owned(),
+            health: None,
             message: format!("{noun} {subject} {predicate}"),
             cause: None,
             actor: None,
@@ -399,7 +411,9 @@ impl ClusterState {
             sequence,
             time: stamp.time,
             kind: draft.kind.to_owned(),
+            noun: Some(draft.noun),
             subject: draft.subject,
+            health: draft.health,
             message: bounded(&draft.message, MESSAGE_BYTES_MAX),
             cause: draft.cause.map(str::to_owned),
             address: actor.as_ref().and_then(|actor| actor.address.clone()),

@@ -290,7 +290,7 @@ fn check_current(map: &ClusterMap, found: &mut Findings) {
             Severity::Error,
             &outdated.drive,
             "",
-            Outdated::REMEDY,
+            Outdated::remedy(),
         );
     }
 }

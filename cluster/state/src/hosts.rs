@@ -9,12 +9,12 @@ mod writers;
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use weft_message::{Message, message};
 use weft_proto::id::{PoolId, VolumeId};
 use weft_proto::nqn::Nqn;
 
 use crate::invariants::Violation;
 use crate::map::Volume;
-use crate::names::shell_word;
 use crate::replay::OldFeature;
 use crate::secrets::{Holder, Kind, SecretChange, SecretCommand, SecretSet, Secrets};
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid};
@@ -133,16 +133,13 @@ impl ClusterMap {
 
     /// Returns the command that gives `host` a secret, as advice.
     #[must_use]
-    pub fn how_to_add_secret(&self, host: &Nqn) -> String {
+    pub fn how_to_add_secret(&self, host: &Nqn) -> Message {
         match self.host_kind(host) {
-            HostKind::Adapter(name) => format!(
+            HostKind::Adapter(name) => message!(
                 "run `weft adapter secure` on the server of adapter {}",
                 weft_proto::nqn::escape(name)
             ),
-            _ => format!(
-                "run `weft host secret generate {}`",
-                shell_word(&host.to_string())
-            ),
+            _ => message!("run `weft host secret generate {}`", host),
         }
     }
 
@@ -154,10 +151,10 @@ impl ClusterMap {
 
     /// Returns how an attached host gets a proof, or a new secret, without an interruption, as advice.
     #[must_use]
-    pub fn how_to_secure(&self, host: &Nqn) -> String {
+    pub fn how_to_secure(&self, host: &Nqn) -> Message {
         let plain = host.plain().to_string();
         if let Some(node) = plain.strip_prefix(CSI_PREFIX) {
-            return format!(
+            return message!(
                 "drain the Kubernetes node {node}, whose volumes get a new proof when they are attached again"
             );
         }
@@ -165,15 +162,15 @@ impl ClusterMap {
             .strip_prefix(MOUNT_PREFIX)
             .and_then(|rest| rest.rsplit_once(':'))
         {
-            Some((machine, _)) => format!("run `weft host secure` on the machine {machine}, as root"),
-            None if self.is_of_openstack(host) => format!(
+            Some((machine, _)) => message!("run `weft host secure` on the machine {machine}, as root"),
+            None if self.is_of_openstack(host) => message!(
                 "run `weft host secure {} --from ADDRESS` with the host's addresses, because Nova cannot present a secret",
-                shell_word(&plain)
+                plain
             ),
             None if self.host_kind(host) == HostKind::Network => {
-                format!(
+                message!(
                     "run `weft host secure {}`, and on the host what that prints",
-                    shell_word(&plain)
+                    plain
                 )
             }
             None => self.how_to_add_secret(host),
@@ -213,7 +210,7 @@ impl ClusterMap {
     /// Checks that `host` may be attached without a secret.
     fn check_secret_is_optional(&self, host: &Nqn) -> Result<(), Refusal> {
         if self.requires_host_secrets {
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Conflict(message!(
                 "host {host} has no secret, which this cluster requires; as an administrator, {}",
                 self.how_to_add_secret(host)
             )));
@@ -224,7 +221,7 @@ impl ClusterMap {
     /// Checks that no other volume has the attachment `host`. That volume's operator could read or set its secrets.
     fn check_sole_volume(&self, volume: VolumeId, host: &Nqn) -> Result<(), Refusal> {
         if self.volumes_of(host).any(|other| other.id != volume) {
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Conflict(message!(
                 "{host} is attached to another volume; detach it there, which `weft host list` shows to an \
                  administrator"
             )));
@@ -278,10 +275,9 @@ impl ClusterState {
         if self.map.is_confined_adapter(&host) {
             self.map.check_sole_volume(id, &host)?;
             if !self.map.has_secrets(&host) {
-                return Err(Refusal::Conflict(
+                return Err(Refusal::Conflict(message!(
                     "an adapter's attachment needs a secret; attach it with a `weft` command of the agents' release"
-                        .to_owned(),
-                ));
+                )));
             }
         }
         self.map.check_required_secret(&host)?;
@@ -325,7 +321,7 @@ impl ClusterState {
         let volume = self.volume(id)?;
         if !volume.allowed_hosts.contains(&host) {
             let name = &volume.name;
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Conflict(message!(
                 "{host} is no longer attached to volume {name}"
             )));
         }
@@ -379,12 +375,12 @@ impl ClusterState {
         if self.map.security.is_open() {
             return Err(invalid(
                 "cluster",
-                "it is open to everybody; run `weft security enable` first",
+                message!("it is open to everybody; run `weft security enable` first"),
             ));
         }
         let lacking: BTreeSet<&Nqn> = self.map.hosts_without_secret().map(|(host, _)| host).collect();
         if let Some(host) = lacking.first().filter(|_| is_required) {
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Conflict(message!(
                 "attached hosts without a secret would be locked out at their next reconnect: {}, such as {host}; \
                  `weft host list` shows them",
                 lacking.len()

@@ -94,6 +94,7 @@ mod witness;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use weft_message::Message;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{DriveId, Epoch, PoolId, VolumeId};
 
@@ -466,9 +467,9 @@ impl ClusterState {
     }
 }
 
-fn invalid(field: &str, reason: &str) -> Refusal {
+fn invalid(field: &str, reason: impl Into<Message>) -> Refusal {
     Refusal::Invalid {
         field: field.to_owned(),
-        reason: reason.to_owned(),
+        reason: reason.into(),
     }
 }

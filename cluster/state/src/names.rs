@@ -1,5 +1,7 @@
 //! The syntax of names.
 
+use weft_message::message;
+
 use crate::replay::OldFeature;
 use crate::{Level, Refusal, invalid};
 
@@ -29,35 +31,10 @@ pub(crate) fn check(level: Level, field: &str, name: &str) -> Result<(), Refusal
         ));
     }
     if !level.has(OldFeature::LongNames) && name.len() > SHORT_NAME_BYTES_MAX {
-        let reason = format!(
+        let reason = message!(
             "`{name}` has more than {SHORT_NAME_BYTES_MAX} characters; run `weft upgrade finish` first"
         );
         return Err(invalid(field, &reason));
     }
     Ok(())
-}
-
-/// Returns `text` as one word of a shell command, in quotes if it needs them.
-#[must_use]
-pub fn shell_word(text: &str) -> String {
-    let is_plain = |c: char| is_name_character(c) || ":/@%+,".contains(c);
-    if !text.is_empty() && text.chars().all(is_plain) {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_shell_word_is_quoted_unless_it_is_plain() {
-        assert_eq!(
-            shell_word("nqn.2014-08.org.example:host1"),
-            "nqn.2014-08.org.example:host1"
-        );
-        assert_eq!(shell_word("nqn.a;$(b) it's"), r"'nqn.a;$(b) it'\''s'");
-        assert_eq!(shell_word(""), "''");
-    }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use weft_message::message;
 use weft_proto::band::WINDOW_ROWS_DEFAULT;
 use weft_proto::id::{DriveId, HostId, IncarnationId, NodeId};
 
@@ -56,7 +57,9 @@ impl ClusterState {
         if !self.map.security.is_open() && !self.map.node_named(&new.name).is_some_and(is_known) {
             return Err(invalid(
                 "node",
-                "the cluster is secure; run `weft join` with an administrator's credential or a token",
+                message!(
+                    "the cluster is secure; run `weft join` with an administrator's credential or a token"
+                ),
             ));
         }
         self.register_node(new)

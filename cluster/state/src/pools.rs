@@ -1,5 +1,6 @@
 //! Pools as an operator creates, changes and deletes them.
 
+use weft_message::message;
 use weft_proto::band::Geometry;
 use weft_proto::id::PoolId;
 
@@ -107,7 +108,7 @@ impl ClusterState {
             .filter(|volume| volume.services.kind().allows(Operation::Count))
             .count();
         if volumes == 0 && in_pool().next().is_some() {
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Conflict(message!(
                 "pool {0} still has its store of shared blocks; run `weft pool set {0} --dedup off` and \
                  `weft dedup status --wait`",
                 pool.name
@@ -123,9 +124,10 @@ impl ClusterState {
         if self.map.has(OldFeature::Protection)
             && let Some(volume) = self.volume_on_drives_of(pool)
         {
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Conflict(message!(
                 "the drives of pool {} still hold data of volume {}; wait with `weft rebuild watch`",
-                pool.name, volume.name
+                pool.name,
+                volume.name
             )));
         }
         self.map.pools.remove(&id);

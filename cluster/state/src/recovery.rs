@@ -9,6 +9,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use weft_message::{Message, message};
 use weft_proto::band::{Band, GrantMark};
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::DriveId;
@@ -59,8 +60,13 @@ pub struct Outdated {
 
 impl Outdated {
     /// What an operator should do.
-    pub const REMEDY: &str = "put the newest data directories back, or run `weft recover --dry-run` to see what the \
-                              drives hold and then `weft recover`";
+    #[must_use]
+    pub fn remedy() -> Message {
+        message!(
+            "put the newest data directories back, or run `weft recover --dry-run` to see what the drives hold and then \
+             `weft recover`"
+        )
+    }
 }
 
 impl ClusterMap {
@@ -81,7 +87,11 @@ impl ClusterMap {
         );
         match &self.outdated {
             Some(outdated) if !is_harmless => {
-                let reason = format!("it is older than drive {}; {}", outdated.drive, Outdated::REMEDY);
+                let reason = message!(
+                    "it is older than drive {}; {}",
+                    outdated.drive,
+                    Outdated::remedy()
+                );
                 Err(invalid("metadata", &reason))
             }
             _ => Ok(()),

@@ -9,6 +9,7 @@ mod tests;
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use weft_message::{Message, message};
 use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, SnapshotId, VolumeId};
 
 use crate::layout::BandRecord;
@@ -190,7 +191,7 @@ impl Loss {
     }
 }
 
-fn refuse<T>(message: &str) -> Result<T, Refusal> {
+fn refuse<T>(message: impl Into<Message>) -> Result<T, Refusal> {
     Err(invalid(REFUSAL_FIELD, message))
 }
 
@@ -310,7 +311,7 @@ impl ClusterState {
             .filter_map(|drive| Some(map.drives.get(drive)?.name.as_str()))
             .collect();
         if let [first, ..] = awaited[..] {
-            return refuse(&format!(
+            return refuse(&message!(
                 "volume {name} waits for drives that may still return with its data: {}; bring them back, or give each \
                  up with `weft drive out {first}` or `weft node out NODE`",
                 awaited.join(", ")
@@ -380,8 +381,8 @@ pub(crate) fn node_that_may_run(map: &ClusterMap, incarnation: IncarnationId) ->
 
 /// Returns the message that explains [`SalvageRequest::unfenced_node`] to an operator. `node` is that node's name.
 #[must_use]
-pub fn unfenced_message(node: &str) -> String {
-    format!(
+pub fn unfenced_message(node: &str) -> Message {
+    message!(
         "the former owner {node} cannot be fenced on the lost drives; if it still runs, it can acknowledge writes that \
          the salvaged volume will not have. Make sure that {node} is powered off, and add `--powered-off {node}`"
     )

@@ -21,6 +21,7 @@ mod tests;
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use weft_message::Message;
 use weft_proto::compression::Compression;
 use weft_proto::filter::FilterId;
 use weft_proto::id::{Epoch, NodeId, PoolId, SnapshotId, VolumeId};
@@ -451,8 +452,8 @@ impl ClusterMap {
 }
 
 /// Returns the refusal of a command that is well-formed, but conflicts with the current state.
-pub(crate) fn conflict(message: String) -> Refusal {
-    Refusal::Conflict(message)
+pub(crate) fn conflict(message: impl Into<Message>) -> Refusal {
+    Refusal::Conflict(message.into())
 }
 
 /// Checks the invariants of data services. Above all, data services exist only from level 5 on, and hosts use no volume that

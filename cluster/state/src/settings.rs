@@ -9,6 +9,7 @@ mod tests;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_message::{Message, message};
 use weft_proto::band::{DATA_SHARDS_MAX, Geometry, PARITY_SHARDS_MAX};
 use weft_proto::compression::Compression;
 use weft_proto::filter::FilterSpec;
@@ -74,21 +75,6 @@ impl Derivation {
     /// Returns `value` if this derivation is among those that `keep` the setting.
     fn pass<T: Default>(self, value: T, keep: &[Self]) -> T {
         if keep.contains(&self) { value } else { T::default() }
-    }
-}
-
-/// A setting that is invalid in any cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InvalidSetting {
-    /// The setting, its value, and the valid values.
-    pub message: String,
-    /// The way out, in terms of the command line.
-    pub hint: Option<&'static str>,
-}
-
-impl From<String> for InvalidSetting {
-    fn from(message: String) -> Self {
-        Self { message, hint: None }
     }
 }
 
@@ -230,7 +216,7 @@ impl VolumeOptions {
     }
 
     /// Checks the settings that are set.
-    pub fn check(&self) -> Result<(), InvalidSetting> {
+    pub fn check(&self) -> Result<(), Message> {
         if let Some(bytes) = self
             .size_bytes
             .filter(|bytes| *bytes == 0 || !bytes.is_multiple_of(MIB))
@@ -248,22 +234,19 @@ impl VolumeOptions {
             .map_or(Ok(()), |geometry| self.check_geometry(geometry))
     }
 
-    fn check_geometry(&self, geometry: Geometry) -> Result<(), InvalidSetting> {
+    fn check_geometry(&self, geometry: Geometry) -> Result<(), Message> {
         let has_no_parity = geometry.m == 0 && Geometry::with_optional_parity(geometry.k, 0).is_some();
         if has_no_parity && !self.no_redundancy {
-            return Err(InvalidSetting {
-                message: format!(
-                    "erasure code {geometry} has no parity, so the loss of any one of its drives destroys the volume, \
-                     every restart of a server interrupts it, and damage to the last writes before a crash can return older \
-                     data without an error"
-                ),
-                hint: Some("add --no-redundancy if that is acceptable"),
-            });
+            return Err(message!(
+                "erasure code {geometry} has no parity, so the loss of any one of its drives destroys the volume, every \
+                 restart of a server interrupts it, and damage to the last writes before a crash can return older data \
+                 without an error; add --no-redundancy if that is acceptable"
+            ));
         }
         if geometry.m > 0 && self.no_redundancy {
-            return Err(
-                format!("erasure code {geometry} has parity, which contradicts --no-redundancy").into(),
-            );
+            return Err(message!(
+                "erasure code {geometry} has parity, which contradicts --no-redundancy"
+            ));
         }
         if !has_no_parity && Geometry::new(geometry.k, geometry.m).is_none() {
             return Err(format!(

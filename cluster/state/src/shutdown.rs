@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use weft_message::{Reason, message};
 use weft_proto::id::{IncarnationId, NodeId};
 
 use crate::map::{Drive, DriveHome, Node, NodeState};
@@ -123,7 +124,8 @@ impl ClusterMap {
     pub fn check_running(&self) -> Result<(), Refusal> {
         match self.shutdown {
             Some(_) => Err(Refusal::Conflict(
-                "the cluster is shut down; start its servers, or run `weft cluster resume`".to_owned(),
+                message!("the cluster is shut down; start its servers, or run `weft cluster resume`")
+                    .because(Reason::ShutDown),
             )),
             None => Ok(()),
         }

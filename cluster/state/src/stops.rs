@@ -143,7 +143,9 @@ impl ClusterState {
         }
         match self.map.reserved_stop() {
             Some(held) if held.request == new.request => return Ok(Reply::Unchanged),
-            Some(held) if !new.renews(held) => return Err(Refusal::Conflict(self.map.describe_stop(held))),
+            Some(held) if !new.renews(held) => {
+                return Err(Refusal::Conflict(self.map.describe_stop(held).into()));
+            }
             _ => {}
         }
         self.map.stop_reservation = Some(new);

@@ -89,7 +89,7 @@ impl ClusterState {
         let geometry = new.geometry.unwrap_or(pool.geometry);
         let mut services = Services::default();
         services.set_compression(new.compression.unwrap_or(pool.compression));
-        crate::labels::check(&new.labels).map_err(Refusal::Conflict)?;
+        crate::labels::check(&new.labels).map_err(crate::services::conflict)?;
         services.labels.clone_from(&new.labels);
         crate::services::check_new_filters(&new.filters)?;
         services.filters.clone_from(&new.filters);

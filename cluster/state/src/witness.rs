@@ -1,6 +1,7 @@
 //! Witnesses: nodes that vote, so that two servers have a majority when either fails. A witness has no drives, and
 //! neither owns nor presents volumes, so it can be a small machine outside the storage network.
 
+use weft_message::message;
 use weft_proto::id::NodeId;
 
 use crate::map::{DriveHome, DriveState, Node, Volume};
@@ -21,7 +22,7 @@ impl ClusterMap {
         let Some(Node { name, .. }) = self.nodes.get(&node).filter(|node| node.witness) else {
             return Ok(());
         };
-        let reason = format!(
+        let reason = message!(
             "{name} is a witness, which has neither drives nor volumes; choose another node, or run \
              `weft node witness {name} --cancel`"
         );

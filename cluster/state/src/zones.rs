@@ -5,6 +5,7 @@
 #[cfg(test)]
 mod tests;
 
+use weft_message::message;
 use weft_placement::depth_mib;
 use weft_proto::band::{ChunkSize, DriveClass, Geometry};
 use weft_proto::id::{DriveId, VolumeId};
@@ -21,7 +22,7 @@ pub(crate) const BANDS_PER_GRANT_MAX: u32 = 2;
 
 impl Pool {
     pub(crate) fn needs_fast_pool(&self) -> Refusal {
-        Refusal::Conflict(format!(
+        Refusal::Conflict(message!(
             "pool {0} has zoned drives, and needs a fast pool for small writes; run `weft pool set {0} --fast-pool NAME`",
             self.name
         ))
@@ -30,7 +31,7 @@ impl Pool {
     /// Checks that a pool that was given the class `zoned` was given no other.
     pub(crate) fn check_only_zoned(&self) -> Result<(), Refusal> {
         if self.is_zoned && (self.classes.len() > 1 || self.rotational.is_some()) {
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Conflict(message!(
                 "pool {} cannot take zoned drives together with others; give it `--class zoned` alone",
                 self.name
             )));
@@ -57,7 +58,7 @@ impl ClusterMap {
     /// Checks that a new drive has zones exactly if its class says so, and chunks like the other zoned drives.
     pub(crate) fn check_new_zones(&self, new: &NewDrive) -> Result<(), Refusal> {
         if new.zones.is_some() != (new.class == DriveClass::Zoned) {
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Conflict(message!(
                 "drive {} {} zones, so its class cannot be {}; leave the class out",
                 new.name,
                 if new.zones.is_some() { "has" } else { "has no" },
@@ -66,7 +67,7 @@ impl ClusterMap {
         }
         match new.zones.zip(self.zoned_drives().next()) {
             Some((zones, (other, theirs))) if zones.chunk_size != theirs.chunk_size => {
-                Err(Refusal::Conflict(format!(
+                Err(Refusal::Conflict(message!(
                     "zoned drive {} has chunks of {}, and {} has chunks of {}; all zoned drives of a cluster need the same, \
                  which they have from about 300 GiB on",
                     new.name,
@@ -95,9 +96,10 @@ impl ClusterMap {
         } else {
             return Ok(());
         };
-        Err(Refusal::Conflict(format!(
+        Err(Refusal::Conflict(message!(
             "pool {0} has volume {1}, and cannot {refused}; move its volumes with `weft volume set {1} --pool`",
-            old.name, volume.name
+            old.name,
+            volume.name
         )))
     }
 
@@ -155,7 +157,7 @@ impl ClusterMap {
         }
         let geometries = Vec::from_iter(self.zoned_geometries(volume).chain([geometry]));
         self.shortage_of_zones(pool, &geometries).map_or(Ok(()), |shortage| {
-            Err(Refusal::Conflict(format!(
+            Err(Refusal::Conflict(message!(
                 "pool {} takes no further volume: {shortage}; use fewer and larger volumes, empty the trash, or add zoned drives",
                 pool.name
             )))

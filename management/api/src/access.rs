@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, header};
 use weft_client::Client;
+use weft_message::{Reason, message};
 use weft_security::{Credential, Denial, Identity, Key, denials, machine, unix_now};
 use weft_state::security::{Phase, Role};
 
@@ -283,12 +284,12 @@ impl Known {
 }
 
 fn unauthorized(denial: &Denial) -> Failure {
-    Failure {
-        hint: Some(
-            "send `Authorization: Bearer TOKEN`, with the output of `weft credential token`".to_owned(),
-        ),
-        ..Failure::new(StatusCode::UNAUTHORIZED, format!("access denied: {denial}"))
-    }
+    let error = weft_client::Error::refused(format!("access denied: {denial}"))
+        .because(Reason::Unauthenticated)
+        .with_hint(message!(
+            "send `Authorization: Bearer TOKEN`, with the output of `weft credential token`"
+        ));
+    Failure::of(StatusCode::UNAUTHORIZED, error)
 }
 
 /// Refuses cross-site requests. A page of another site could otherwise make a browser change an open cluster, or use a

@@ -4,10 +4,12 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use schemars::JsonSchema;
 use serde::Serialize;
-use weft_client::ErrorKind;
-use weft_proto::nqn::escape;
+use weft_client::{Error, ErrorData, ErrorKind};
+use weft_message::{Message, Reason, Terms};
 
-use crate::wording::{self, FieldOf, Fields};
+use crate::PREFIX;
+use crate::operation::Operation;
+use crate::terms::Fields;
 
 /// The result of an operation.
 pub(crate) type Result<T, E = Failure> = std::result::Result<T, E>;
@@ -17,12 +19,17 @@ pub(crate) type Result<T, E = Failure> = std::result::Result<T, E>;
 pub struct Failure {
     /// What went wrong. The wording may change between releases.
     pub error: String,
-    /// The way out, in terms of fields, requests and `weft` commands.
+    /// The way out, in terms of fields and requests.
     pub hint: Option<String>,
     /// The HTTP status.
     #[serde(serialize_with = "as_number")]
     #[schemars(with = "u16")]
     pub status: StatusCode,
+    /// The cause and the advice.
+    #[serde(flatten)]
+    pub data: Box<ErrorData>,
+    #[serde(skip)]
+    source: Box<Error>,
 }
 
 fn as_number<S: serde::Serializer>(status: &StatusCode, serializer: S) -> Result<S::Ok, S::Error> {
@@ -30,51 +37,70 @@ fn as_number<S: serde::Serializer>(status: &StatusCode, serializer: S) -> Result
 }
 
 impl Failure {
-    /// Control characters in `message` are escaped.
-    pub fn new(status: StatusCode, message: impl AsRef<str>) -> Self {
+    /// Creates a failure whose cause follows from `status`, unless `message` has one.
+    pub fn new(status: StatusCode, message: impl Into<Message>) -> Self {
+        let message = message.into();
+        let reason = message.reason().cloned().unwrap_or(match status {
+            StatusCode::UNAUTHORIZED => Reason::Unauthenticated,
+            StatusCode::FORBIDDEN => Reason::Forbidden { command: None },
+            StatusCode::NOT_FOUND => Reason::NotFound {
+                noun: None,
+                name: None,
+            },
+            StatusCode::CONFLICT => Reason::Refused,
+            StatusCode::TOO_MANY_REQUESTS => Reason::Busy,
+            StatusCode::SERVICE_UNAVAILABLE => Reason::Unreachable,
+            _ if status.is_client_error() => Reason::Invalid,
+            _ => Reason::Failed,
+        });
+        Self::of(status, Error::new(ErrorKind::Other, message).because(reason))
+    }
+
+    /// Gives `error` another status than that of its kind.
+    pub(crate) fn of(status: StatusCode, error: Error) -> Self {
+        let (statement, advice) = error.statement_and_advice();
         Self {
-            error: escape(message.as_ref()),
-            hint: None,
+            error: statement.to_string(),
+            hint: Some(advice.to_string()).filter(|hint| !hint.is_empty()),
             status,
+            data: Box::new(error.data()),
+            source: Box::new(error),
         }
     }
 
     /// The request is malformed.
-    pub fn bad_request(message: impl AsRef<str>) -> Self {
+    pub fn bad_request(message: impl Into<Message>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, message)
     }
 
     /// The object that the request names does not exist.
-    pub fn not_found(message: impl AsRef<str>) -> Self {
+    pub fn not_found(message: impl Into<Message>) -> Self {
         Self::new(StatusCode::NOT_FOUND, message)
     }
 
     /// The request is well-formed, but contradicts itself or the cluster's state.
-    pub fn conflict(message: impl AsRef<str>) -> Self {
+    pub fn conflict(message: impl Into<Message>) -> Self {
         Self::new(StatusCode::CONFLICT, message)
     }
 
-    /// Replaces the command line's flags with an interface's own fields, and leaves out advice that needs any other
-    /// flag. `fields` has each flag without its dashes, and its field.
+    /// Renders the failure in an interface's own `terms`, and leaves out advice that its callers cannot follow.
     #[must_use]
-    pub fn with_field_names(self, fields: &[(&str, &str)]) -> Self {
-        self.reworded(&|flag, _| {
-            let found = fields.iter().find(|(known, _)| *known == flag);
-            found.map(|(_, field)| (*field).to_owned())
-        })
-    }
-
-    /// Does [`Self::with_field_names`] for an operation of the REST API.
-    pub(crate) fn in_terms_of(self, fields: Fields) -> Self {
-        self.reworded(&|flag, value| fields.name(flag, value))
-    }
-
-    fn reworded(self, field_of: FieldOf<'_>) -> Self {
+    pub fn in_terms_of(self, terms: &dyn Terms) -> Self {
+        let (statement, advice) = self.source.statement_and_advice();
         Self {
-            error: wording::message(&self.error, field_of),
-            hint: self.hint.and_then(|hint| wording::hint(&hint, field_of)),
-            status: self.status,
+            error: statement.statement_in(terms),
+            hint: Some(advice.advice_in(terms)).filter(|hint| !hint.is_empty()),
+            ..self
         }
+    }
+
+    /// Renders the failure of a request for `operation`, which a denial then names.
+    pub(crate) fn of_request(self, operation: &Operation) -> Self {
+        let spelling = format!("{} {PREFIX}{}", operation.method, operation.path);
+        let error = self
+            .source
+            .of_request(operation.commands.first().copied(), &spelling);
+        Self::of(self.status, error).in_terms_of(&Fields(operation.input_schema))
     }
 
     /// Adds the headers that belong to the status.
@@ -91,8 +117,8 @@ impl Failure {
     }
 }
 
-impl From<weft_client::Error> for Failure {
-    fn from(error: weft_client::Error) -> Self {
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
         let status = match error.kind() {
             _ if error.is_denial() => StatusCode::FORBIDDEN,
             ErrorKind::NotFound => StatusCode::NOT_FOUND,
@@ -101,11 +127,7 @@ impl From<weft_client::Error> for Failure {
             ErrorKind::Unreachable => StatusCode::SERVICE_UNAVAILABLE,
             ErrorKind::Other => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Self {
-            error: error.message().to_owned(),
-            hint: error.hint().map(str::to_owned),
-            status,
-        }
+        Self::of(status, error)
     }
 }
 

@@ -20,9 +20,9 @@ mod paging;
 pub mod request;
 mod sessions;
 mod tasks;
+mod terms;
 mod v1;
 mod values;
-mod wording;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

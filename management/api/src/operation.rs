@@ -19,7 +19,6 @@ use weft_client::Client;
 use crate::failure::Result;
 use crate::request::{self, json_response};
 use crate::tasks::Task;
-use crate::wording::Fields;
 use crate::{Caller, Failure, PREFIX, Service};
 
 /// Most warnings of one response. Proxies limit the size of headers.
@@ -29,8 +28,7 @@ const WARNINGS_MAX: usize = 10;
 pub(crate) struct Call {
     pub(crate) service: Arc<Service>,
     pub(crate) caller: Caller,
-    /// The input of its operation.
-    pub(crate) fields: Fields,
+    pub(crate) operation: Arc<Operation>,
     parameters: BTreeMap<String, String>,
     /// The body of an upload, with its length.
     pub(crate) upload: Option<(Body, Option<u64>)>,
@@ -259,7 +257,7 @@ impl Operation {
         let mut call = Call {
             service,
             caller,
-            fields: Fields(self.input_schema),
+            operation: Arc::clone(&self),
             parameters,
             upload: None,
         };
@@ -279,11 +277,9 @@ impl Operation {
                 query
             }
         };
-        let fields = call.fields;
-        // An error of decoding names fields already, and may quote anything that the caller has sent.
         request::run(|| async move {
             let handled = (self.handler)(call, &input)?.await;
-            handled.map_err(|failure| failure.in_terms_of(fields))
+            handled.map_err(|failure| failure.of_request(&self))
         })
         .await
     }

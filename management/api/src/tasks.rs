@@ -325,7 +325,7 @@ impl Jobs {
         work: impl AsyncFnOnce(&Client, &Progress) -> Result<T> + 'static,
     ) -> Result<Task> {
         let caller = &call.caller;
-        let fields = call.fields;
+        let operation = Arc::clone(&call.operation);
         let (mut all, request) = (self.all(), format!("{kind} {subject:?} {request:?}"));
         let running = || all.iter().filter(|job| job.progress.is_running());
         if let Some(same) =
@@ -349,7 +349,7 @@ impl Jobs {
             let outcome: Result<Value> = job
                 .await
                 .unwrap_or_else(|error| Err(Failure::conflict(error.to_string())));
-            ended.end(outcome.map_err(|failure| failure.in_terms_of(fields)));
+            ended.end(outcome.map_err(|failure| failure.of_request(&operation)));
         });
         Ok(task)
     }

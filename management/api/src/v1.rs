@@ -81,10 +81,7 @@ impl Consent {
 /// the request and not with the cluster.
 fn of_given_address(error: weft_client::Error) -> Failure {
     match error.kind() {
-        ErrorKind::Unreachable => Failure {
-            status: StatusCode::CONFLICT,
-            ..error.into()
-        },
+        ErrorKind::Unreachable => Failure::of(StatusCode::CONFLICT, error),
         _ => error.into(),
     }
 }

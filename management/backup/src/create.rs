@@ -3,6 +3,8 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use weft_message::message;
+
 use crate::lock::{Holder, Lock};
 use crate::repository::{COMPLETE, PARTIAL};
 use crate::upload::Upload;
@@ -46,7 +48,7 @@ impl Repository {
         full: bool,
     ) -> Result<Manifest> {
         if description.encrypted && !self.is_encrypted() {
-            return Err(Error::Refused(format!(
+            return Err(Error::Refused(message!(
                 "volume {} is encrypted, and this repository is not; use a new one with --key-file",
                 description.name.volume
             )));
@@ -152,7 +154,7 @@ impl Repository {
 }
 
 fn name_taken(name: &BackupName) -> Error {
-    Error::Refused(format!(
+    Error::Refused(message!(
         "backup {name} exists, with other contents; choose a name with --name"
     ))
 }

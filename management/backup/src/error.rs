@@ -1,5 +1,7 @@
 //! Why an operation on a repository has failed.
 
+use weft_message::{Message, Reason};
+
 /// The result of an operation on a repository.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -8,13 +10,13 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 pub enum Error {
     /// The location or a name is malformed.
     #[error("{0}")]
-    Invalid(String),
+    Invalid(Message),
     /// The repository or the backup does not exist.
     #[error("{0}")]
-    NotFound(String),
+    NotFound(Message),
     /// The repository is locked, needs another key, or has a backup of that name.
     #[error("{0}")]
-    Refused(String),
+    Refused(Message),
     /// An object is missing, or does not match its checksum.
     #[error("{path} {problem}")]
     Damaged {
@@ -31,17 +33,14 @@ pub enum Error {
     Volume(Box<dyn std::error::Error + Send + Sync>),
     /// The directory cannot be read or written.
     #[error("{0}")]
-    Directory(String),
+    Directory(Message),
 }
-
-/// Part of the refusal for which another command's lock is the reason.
-pub(crate) const IN_USE: &str = "is using the repository";
 
 impl Error {
     /// Whether the lock of another command is in the way, so that a later attempt may succeed.
     #[must_use]
     pub fn is_locked(&self) -> bool {
-        matches!(self, Self::Refused(message) if message.contains(IN_USE))
+        matches!(self, Self::Refused(message) if message.reason() == Some(&Reason::RepositoryLocked))
     }
 
     pub(crate) fn damaged(path: &object_store::path::Path, problem: &'static str) -> Self {

@@ -2,6 +2,7 @@
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::path::Path;
+use weft_message::message;
 use weft_state::names::is_name_character;
 
 use crate::foreign::is_foreign;
@@ -114,7 +115,7 @@ impl Repository {
                     .await?
                     .contains(&name) =>
             {
-                return Err(Error::Refused(format!(
+                return Err(Error::Refused(message!(
                     "the repository lists backup {name} and cannot find it; check its storage, and try again"
                 )));
             }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use object_store::path::Path;
+use weft_message::message;
 
 use crate::{Error, Result};
 
@@ -31,7 +32,7 @@ impl FromStr for Location {
             .rsplit_once('@')
             .map_or(text.to_owned(), |(_, rest)| format!("…@{rest}"));
         let invalid = || {
-            Error::Invalid(format!(
+            Error::Invalid(message!(
                 "`{}` is neither a directory nor s3://BUCKET/PREFIX; mount a share and name its directory, or set \
                  AWS_ENDPOINT_URL to the address of an S3 server",
                 shown.escape_debug()
@@ -83,7 +84,7 @@ impl fmt::Display for Location {
 
 impl Location {
     pub(crate) fn has_no_repository(&self) -> Error {
-        Error::NotFound(format!(
+        Error::NotFound(message!(
             "{self} has no backups; check the location and that its disk is mounted. `weft backup create` makes a repository"
         ))
     }

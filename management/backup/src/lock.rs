@@ -16,8 +16,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use object_store::path::Path;
 use tokio::sync::{oneshot, watch};
+use weft_message::{Reason, message};
 
-use crate::error::IN_USE;
 use crate::store::{DELETE_BATCH, File, Store, listed};
 use crate::{Error, Repository, Result};
 
@@ -82,7 +82,7 @@ impl Lock {
             });
             request
                 .await
-                .map_err(|error| Error::Refused(error.to_string()))??;
+                .map_err(|error| Error::Refused(error.to_string().into()))??;
         }
         Ok(())
     }
@@ -160,7 +160,7 @@ impl Repository {
         let result = async {
             is_written
                 .await
-                .map_err(|error| Error::Refused(error.to_string()))??;
+                .map_err(|error| Error::Refused(error.to_string().into()))??;
             self.check_alone(&name, holder).await?;
             work(&lock).await
         }
@@ -204,12 +204,15 @@ impl Repository {
                     .delete(Vec::from_iter(listed(&LOCKS.into(), &other.name)))
                     .await;
             } else if !other.is_temporary() && (holder == Holder::Prune || is_prune) {
-                return Err(Error::Refused(format!(
-                    "a {} {IN_USE}; if it was killed, its lock {LOCKS}/{} expires in {} s",
-                    if is_prune { "prune" } else { "restore or a backup" },
-                    other.name.escape_debug(),
-                    (EXPIRY - age).as_secs()
-                )));
+                return Err(Error::Refused(
+                    message!(
+                        "a {} is using the repository; if it was killed, its lock {LOCKS}/{} expires in {} s",
+                        if is_prune { "prune" } else { "restore or a backup" },
+                        other.name.escape_debug(),
+                        (EXPIRY - age).as_secs()
+                    )
+                    .because(Reason::RepositoryLocked),
+                ));
             }
         }
         Ok(())

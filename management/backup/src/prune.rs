@@ -6,6 +6,7 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::path::Path;
 use serde::Serialize;
+use weft_message::{Message, message};
 
 use crate::codec::Id;
 use crate::damage::mark_path;
@@ -24,7 +25,7 @@ pub struct Pruned {
     pub freed_bytes: u64,
     /// Why no object was deleted: a backup with a damaged index is left, or a retention has found no backup.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub obstacle: Option<String>,
+    pub obstacle: Option<Message>,
     /// The damaged backups that stay.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub damaged: Vec<BackupName>,
@@ -171,11 +172,14 @@ impl Repository {
             // Two damaged backups would otherwise keep each other from being deleted.
             Err(Error::Refused(reason)) if chosen.iter().any(|entry| !entry.is_intact()) => Some(reason),
             // Release 0.1 keeps no roster.
-            Ok(()) if is_retention && entries.is_empty() && inventory.has_objects() && !self.forgets_missing => Some(
-                "the repository has data and no backup; check that it is whole, or free the data with `weft backup \
+            Ok(())
+                if is_retention && entries.is_empty() && inventory.has_objects() && !self.forgets_missing =>
+            {
+                Some(message!(
+                    "the repository has data and no backup; check that it is whole, or free the data with `weft backup \
                  prune --forget-missing`"
-                    .to_owned(),
-            ),
+                ))
+            }
             result => result.map(|()| None)?,
         };
         let complete = entries.iter().filter(|entry| entry.is_complete);
@@ -254,7 +258,7 @@ impl Repository {
             } else {
                 "put its manifest back from a copy"
             };
-            Err(Error::Refused(format!(
+            Err(Error::Refused(message!(
                 "backup {name} is damaged, so the data that it needs is unknown; {repair}, or delete it with \
                  `weft backup prune {name}`"
             )))

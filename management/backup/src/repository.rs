@@ -6,6 +6,7 @@ use object_store::path::Path;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use weft_encryption::{ClusterKey, VolumeKey};
+use weft_message::message;
 use weft_state::services::WrappedKey;
 
 use crate::codec::{Codec, Id};
@@ -74,7 +75,7 @@ impl Repository {
                 .find(|name| !name.starts_with(HEAD) && !is_foreign(name))
                 && store.length(&HEAD.into()).await?.is_none()
             {
-                return Err(Error::Refused(format!(
+                return Err(Error::Refused(message!(
                     "{location} has `{}` and no {HEAD}; choose an empty place, or put that file back if it was lost",
                     name.escape_debug()
                 )));
@@ -109,7 +110,7 @@ impl Repository {
             .as_u64()
             .filter(|format| *format != u64::from(FORMAT))
         {
-            return Err(Error::Refused(format!(
+            return Err(Error::Refused(message!(
                 "{location} has format {format}; use a newer release of Weft"
             )));
         }
@@ -117,7 +118,7 @@ impl Repository {
         let key = match &head.key {
             None if keys.is_empty() => None,
             None => {
-                return Err(Error::Refused(format!(
+                return Err(Error::Refused(message!(
                     "{location} is not encrypted; leave out --key-file, or use a new repository"
                 )));
             }
@@ -125,7 +126,7 @@ impl Repository {
                 let id = &wrapped.cluster_key;
                 let key = keys.iter().find(|key| key.id() == id);
                 let key = key.ok_or_else(|| {
-                    Error::Refused(format!(
+                    Error::Refused(message!(
                         "{location} is encrypted; give the key {id} with --key-file"
                     ))
                 })?;
@@ -185,10 +186,9 @@ impl Repository {
     /// Checks that the disk is still mounted or the bucket still there. Otherwise every object would look damaged.
     async fn check_present(&self) -> Result<()> {
         match self.store.read(&HEAD.into(), HEAD_BYTES_MAX).await {
-            Ok(None) | Err(Error::Damaged { .. }) => Err(Error::Directory(
+            Ok(None) | Err(Error::Damaged { .. }) => Err(Error::Directory(message!(
                 "the repository has gone away; check its disk or bucket, and run the command again"
-                    .to_owned(),
-            )),
+            ))),
             read => read.map(drop),
         }
     }

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use weft_message::message;
+
 use crate::{BackupName, Entry, Error, Repository, Result};
 
 pub(crate) const ROSTER: &str = "weft-backups.txt";
@@ -79,7 +81,7 @@ pub(crate) fn refusal(missing: &[BackupName]) -> Error {
     } else {
         ""
     };
-    Error::Refused(format!(
+    Error::Refused(message!(
         "the repository lacks the manifests of {}{more}, and a prune would destroy their data; put them back, or \
          give them up with `weft backup prune --forget-missing`",
         names.join(", ")

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use object_store::path::Path;
+use weft_message::message;
 
 use crate::{Error, Location, Result};
 use directory::Directory;
@@ -184,7 +185,7 @@ impl Store {
         let kept = self.read(&probe, 1).await?;
         self.delete(vec![probe]).await?;
         if kept != Some(vec![1]) {
-            return Err(Error::Refused(format!(
+            return Err(Error::Refused(message!(
                 "the server of {location} ignores conditional writes (If-None-Match), so two commands could overwrite each \
                  other's backups; update that server, or use a directory"
             )));

@@ -9,6 +9,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use tokio::time::sleep;
+use weft_message::message;
 use weft_proto::fabrics::TransportType;
 use weft_proto::id::{ClusterId, HostId};
 use weft_proto::nqn::Nqn;
@@ -114,7 +115,7 @@ impl Client {
             Some(agent) => {
                 let unknown = || {
                     Error::invalid(format!("no node of this cluster is at {agent}"))
-                        .with_hint("see `weft node list`")
+                        .with_hint(message!("see `weft node list`"))
                 };
                 Some(node_at(self, &map, agent).await.ok_or_else(unknown)?)
             }
@@ -224,7 +225,9 @@ impl Client {
                     "adapter {name} has a guest of volume {}, and two guests corrupt a file system that is not made for sharing",
                     volume.name
                 );
-                let hint = "detach it there first, or use --incoming for a live migration, or --shared for a cluster file system";
+                let hint = message!(
+                    "detach it there first, or use --incoming for a live migration, or --shared for a cluster file system"
+                );
                 return Err(Error::refused(message).with_hint(hint));
             }
         }
@@ -254,7 +257,7 @@ pub(crate) fn attached_meanwhile(volume: &str) -> Error {
     Error::refused(format!(
         "volume {volume} was attached to another guest at the same time"
     ))
-    .with_hint(format!("see `weft volume show {volume}`"))
+    .with_hint(message!("see `weft volume show {volume}`"))
 }
 
 /// Returns the node whose NVMe/TCP address belongs to this machine, if exactly one does.

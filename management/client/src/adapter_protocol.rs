@@ -9,6 +9,7 @@ use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use weft_message::{Message, message};
 use weft_proto::fabrics::TransportType;
 use weft_proto::id::{ClusterId, HostId};
 use weft_proto::nqn::Nqn;
@@ -109,7 +110,7 @@ pub struct Management {
 
 impl Management {
     /// Checks that `socket` lies under one of the socket directories. Examines only the path's text, not the file system.
-    pub fn check_socket(&self, socket: &Path) -> Result<(), String> {
+    pub fn check_socket(&self, socket: &Path) -> Result<(), Message> {
         let is_under = |directory: &PathBuf| {
             socket
                 .parent()
@@ -125,13 +126,13 @@ impl Management {
 
     /// Returns the error message for a socket that is not under the socket directories.
     #[must_use]
-    pub fn outside(&self, socket: &Path) -> String {
+    pub fn outside(&self, socket: &Path) -> Message {
         let directories = Vec::from_iter(
             self.socket_directories
                 .iter()
                 .map(|directory| directory.display().to_string()),
         );
-        format!(
+        message!(
             "socket {} is not under its --socket-directory {}; choose a path there",
             socket.display(),
             directories.join(" or ")

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
+use weft_message::message;
 use weft_metadata::access::denial_reason;
 use weft_metadata::client::reason;
 use weft_metadata::transport;
@@ -282,7 +283,7 @@ pub(crate) async fn channel_over(link: Link, address: &str, identity: &Identity)
             "cannot connect to the agent at {address} ({})",
             root_cause(&error)
         ))
-        .with_hint("check that `weft agent` is running there")
+        .with_hint(message!("check that `weft agent` is running there"))
     })
 }
 
@@ -332,7 +333,7 @@ pub(crate) fn reply<T>(address: &str, result: Result<tonic::Response<T>, tonic::
             Code::Unavailable | Code::DeadlineExceeded => ErrorKind::Unreachable,
             _ => ErrorKind::Other,
         };
-        Error::new(kind, status.message())
+        Error::new(kind, weft_metadata::status::message_of(&status))
     })
 }
 
@@ -402,7 +403,7 @@ mod tests {
             (Code::Internal, ErrorKind::Other),
         ] {
             let error = reply::<()>("a:1", Err(tonic::Status::new(code, "why"))).unwrap_err();
-            assert_eq!((error.kind(), error.message()), (kind, "why"));
+            assert_eq!((error.kind(), error.message().as_str()), (kind, "why"));
         }
     }
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_message::message;
 use weft_proto::id::NodeId;
 use weft_state::labels::Selector;
 use weft_state::map::Volume;
@@ -181,7 +182,7 @@ impl Client {
         });
         if !own.contains_key(repository) && !declines {
             return Err(Error::not_found("backup schedule", repository, own.keys())
-                .with_hint("see `weft backup schedule list`; a pool's schedule is removed with --pool"));
+                .with_hint(message!("see `weft backup schedule list`; a pool's schedule is removed with `weft backup schedule remove --pool POOL`")));
         }
         self.propose(command).await?;
         self.backup_schedules(Some(subject)).await

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_message::message;
 use weft_metadata::Status;
 use weft_proto::band::{BandPurpose, Geometry};
 use weft_proto::id::ClusterId;
@@ -272,7 +273,9 @@ impl PoolStatus {
 /// The identity and settings of the map's cluster.
 pub(crate) fn cluster_of(map: &ClusterMap) -> Result<&Cluster> {
     let cluster = map.cluster.as_ref();
-    cluster.ok_or_else(|| Error::refused("the cluster has not been initialised").with_hint("run `weft init`"))
+    cluster.ok_or_else(|| {
+        Error::refused("the cluster has not been initialised").with_hint(message!("run `weft init`"))
+    })
 }
 
 /// The ID of the map's cluster.

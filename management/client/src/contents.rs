@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::time::Instant;
 use tonic::transport::Channel;
+use weft_message::message;
 use weft_proto::grpc::admin::data_client::DataClient;
 use weft_proto::grpc::admin::{ListChangesRequest, ReadRequest, WriteRequest};
 use weft_proto::id::{SnapshotId, VolumeId};
@@ -251,8 +252,8 @@ impl Contents {
             };
             self.known_owner().take();
             if Instant::now() + RETRY_PAUSE >= deadline {
-                let message = format!("{} was not served for a minute: {}", self.name, error.message());
-                return Err(Error::unreachable(message).with_hint("see `weft health`"));
+                let message = message!("{} was not served for a minute: {}", self.name, error.message());
+                return Err(Error::unreachable(message).with_hint(message!("see `weft health`")));
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }

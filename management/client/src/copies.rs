@@ -1,5 +1,6 @@
 //! Where the copy of a volume goes, when it comes from a backup or from another site.
 
+use weft_message::message;
 use weft_proto::band::Geometry;
 use weft_proto::id::PoolId;
 use weft_state::ClusterMap;
@@ -34,7 +35,7 @@ impl Original<'_> {
                 Error::refused(format!(
                     "it is not known in which pool {name} belongs, and a pool's volume operators can read its volumes"
                 ))
-                .with_hint(format!("choose among {} with --pool", format_names(&pools)))
+                .with_hint(message!("choose among {} with --pool", format_names(&pools)))
             })?,
         };
         let mut options = chosen.clone();
@@ -45,7 +46,7 @@ impl Original<'_> {
                     "{name} has the erasure code {geometry}, for which pool {} has too few servers or drives",
                     pool.name
                 ))
-                .with_hint(format!(
+                .with_hint(message!(
                     "choose a code; the pool's own has less parity: --ec {}",
                     pool.geometry
                 )));

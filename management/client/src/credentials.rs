@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_message::message;
 use weft_proto::id::VolumeId;
 use weft_security::{Credential, JoinToken, Key, fingerprint};
 use weft_state::security::{Grant, Holder, Role, SecurityCommand, TrustList};
@@ -96,7 +97,7 @@ impl Client {
         let map = self.map().await?;
         match map.security.is_open() {
             true => Err(Error::refused("the cluster is open, and has no credentials")
-                .with_hint("run `weft security enable`")),
+                .with_hint(message!("run `weft security enable`"))),
             false => Ok(map),
         }
     }

@@ -4,6 +4,7 @@ mod estimate;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_message::message;
 use weft_proto::space::Admission;
 use weft_state::ClusterMap;
 use weft_state::health::{ClusterHealth, Savings};
@@ -186,8 +187,11 @@ impl Client {
         let mut pools = select(&map, pool)?;
         pools.retain(|found| found.dedup || pool.is_some());
         if pools.is_empty() {
-            return Err(Error::refused("no pool has de-duplication turned on")
-                .with_hint("see `weft dedup estimate POOL`, then run `weft pool set POOL --dedup on`"));
+            return Err(
+                Error::refused("no pool has de-duplication turned on").with_hint(message!(
+                    "see `weft dedup estimate POOL`, then run `weft pool set POOL --dedup on`"
+                )),
+            );
         }
         for pool in &pools {
             let store = map

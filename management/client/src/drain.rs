@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::Serialize;
+use weft_message::message;
 use weft_metadata::Status;
 use weft_proto::id::DriveId;
 use weft_state::healing::HealCommand;
@@ -90,7 +91,7 @@ impl Resolved<'_> {
                     "drive {} is being drained with its node {}",
                     drive.name, node.name
                 );
-                return Err(Error::refused(message).with_hint(format!("run `weft node in {}`", node.name)));
+                return Err(Error::refused(message).with_hint(message!("run `weft node in {}`", node.name)));
             }
         }
         Ok(Command::Heal(HealCommand::SetDraining {
@@ -161,7 +162,7 @@ impl Client {
         if !found.drives.iter().all(|drive| drive.is_leaving())
             || found.node.is_some_and(|node| !node.draining)
         {
-            let hint = format!(
+            let hint = message!(
                 "start again with `weft {} drain {}`",
                 target.noun(),
                 target.name()

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use serde::Serialize;
 use tonic::Code;
+use weft_message::message;
 use weft_proto::grpc::admin::EraseDriveRequest;
 use weft_proto::id::DriveId;
 use weft_state::Command;
@@ -57,7 +58,9 @@ impl Client {
             return Err(Error::refused(format!(
                 "drive {name} is external, and Weft does not erase external drives"
             ))
-            .with_hint("remove it without --erase, and erase it with its target's tools"));
+            .with_hint(message!(
+                "run `weft drive remove {name}`, and erase it with its target's tools"
+            )));
         };
         let node = map.nodes.get(&node).ok_or_else(|| {
             Error::refused(format!(
@@ -65,9 +68,9 @@ impl Client {
             ))
         })?;
         if let Err(error) = agent::inspect_patiently(&node.control_address, self.identity()).await {
-            let message = format!("drive {name} cannot be erased: {}", error.message());
-            let hint = format!(
-                "start the agent of {}, or remove the drive without --erase",
+            let message = message!("drive {name} cannot be erased: {}", error.message());
+            let hint = message!(
+                "start the agent of {}, or run `weft drive remove {name}`, which erases nothing",
                 node.name
             );
             return Err(Error::new(error.kind(), message).with_hint(hint));
@@ -106,9 +109,9 @@ impl Client {
         };
         let name = &drive.name;
         let reply = reply.await.map_err(|error| {
-            let message = format!("drive {name} is removed, but not erased ({})", error.message());
+            let message = message!("drive {name} is removed, but not erased ({})", error.message());
             Error::new(error.kind(), message)
-                .with_hint(format!("`weft drive remove {name} --erase` tries again"))
+                .with_hint(message!("`weft drive remove {name} --erase` tries again"))
         })?;
         Ok(Erasure {
             name: name.clone(),

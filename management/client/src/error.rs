@@ -2,8 +2,13 @@
 
 use std::fmt;
 
+use schemars::JsonSchema;
+use serde::Serialize;
+use weft_message::{Message, Reason, message, Part, shorten};
 use weft_proto::nqn::escape;
 use weft_security::Denial;
+
+use crate::format_names;
 
 /// The result of an operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -28,20 +33,20 @@ pub enum ErrorKind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
     kind: ErrorKind,
-    message: String,
-    hint: Option<String>,
+    message: Message,
+    hint: Option<Message>,
     is_denial: bool,
-    lacks_secret_of: Option<String>,
-    limit: Option<Limit>,
 }
 
-/// The limit that a refused request has met.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Limit {
-    /// The pool lacks space or failure domains, so the same request may succeed later.
-    Room,
-    /// No volume can have the requested size.
-    Size,
+/// What a program can rely on in an error. `--json` and REST have the same fields.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct ErrorData {
+    /// The cause, as a stable code. The manual's page on errors lists the codes.
+    pub code: String,
+    /// The values that belong to the code.
+    pub values: serde_json::Map<String, serde_json::Value>,
+    /// The way out, as words and operations that a front end renders in its own terms.
+    pub advice: Vec<Part>,
 }
 
 impl Error {
@@ -51,16 +56,51 @@ impl Error {
         self.kind
     }
 
+    /// The cause of the error, with its values.
+    #[must_use]
+    pub fn reason(&self) -> &Reason {
+        self.message.reason().unwrap_or(match self.kind {
+            ErrorKind::Invalid => &Reason::Invalid,
+            ErrorKind::NotFound => &Reason::NotFound {
+                noun: None,
+                name: None,
+            },
+            ErrorKind::Refused => &Reason::Refused,
+            ErrorKind::Unreachable => &Reason::Unreachable,
+            ErrorKind::Other => &Reason::Failed,
+        })
+    }
+
     /// What went wrong. An agent's message is passed on unchanged.
     #[must_use]
-    pub fn message(&self) -> &str {
+    pub fn message(&self) -> &Message {
         &self.message
     }
 
-    /// The way out, in terms of `weft` commands and flags. Other front ends may prefer to leave it out.
+    /// The way out, unless the message has it.
     #[must_use]
-    pub fn hint(&self) -> Option<&str> {
-        self.hint.as_deref()
+    pub fn hint(&self) -> Option<&Message> {
+        self.hint.as_ref()
+    }
+
+    /// Returns what went wrong, and all the advice of the message and the hint.
+    #[must_use]
+    pub fn statement_and_advice(&self) -> (Message, Message) {
+        let (statement, advice) = self.message.split_advice();
+        let all = [&advice].into_iter().chain(&self.hint);
+        let all = all.filter(|advice| !advice.parts().is_empty());
+        (statement, Message::join(all, &message!("; ")))
+    }
+
+    /// Returns the cause and the advice, as users' programs get them.
+    #[must_use]
+    pub fn data(&self) -> ErrorData {
+        let (code, values) = self.reason().code_and_values();
+        ErrorData {
+            code,
+            values,
+            advice: self.statement_and_advice().1.parts().to_vec(),
+        }
     }
 
     /// Whether the request was refused because of the caller's credential or role.
@@ -69,62 +109,61 @@ impl Error {
         self.is_denial
     }
 
-    /// Returns the address of the agent whose bootstrap secret the request has lacked.
-    #[must_use]
-    pub fn lacks_secret_of(&self) -> Option<&str> {
-        self.lacks_secret_of.as_deref()
-    }
-
-    /// Returns the limit that the request has met.
-    #[must_use]
-    pub fn limit(&self) -> Option<Limit> {
-        self.limit
-    }
-
-    pub(crate) fn at_limit(mut self, limit: Limit) -> Self {
-        self.limit = Some(limit);
-        self
-    }
-
-    /// Creates an error. Control characters in `message` are escaped.
-    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+    /// Creates an error. Control characters in `message` are escaped, and very long input is shortened.
+    pub fn new(kind: ErrorKind, message: impl Into<Message>) -> Self {
         Self {
             kind,
-            // Messages quote what users have typed and what agents have sent.
-            message: escape(&message.into()),
+            message: printable(&message.into()),
             hint: None,
             is_denial: false,
-            lacks_secret_of: None,
-            limit: None,
         }
     }
 
+    /// Sets the cause.
+    #[must_use]
+    pub fn because(mut self, reason: Reason) -> Self {
+        self.message = printable(&self.message.because(reason));
+        self
+    }
+
+    /// Makes a denial name the user's request: its `command` without `weft`, and its `spelling` in the front end.
+    #[must_use]
+    pub fn of_request(self, command: Option<&str>, spelling: &str) -> Self {
+        if !matches!(self.reason(), Reason::Forbidden { .. }) {
+            return self;
+        }
+        let command = command.map(str::to_owned);
+        let message = message!("{} (`{spelling}`)", self.message).because(Reason::Forbidden { command });
+        Self { message, ..self }
+    }
+
     /// Creates an error of the kind [`ErrorKind::Invalid`].
-    pub fn invalid(message: impl Into<String>) -> Self {
+    pub fn invalid(message: impl Into<Message>) -> Self {
         Self::new(ErrorKind::Invalid, message)
     }
 
     /// Creates an error of the kind [`ErrorKind::Refused`].
-    pub fn refused(message: impl Into<String>) -> Self {
+    pub fn refused(message: impl Into<Message>) -> Self {
         Self::new(ErrorKind::Refused, message)
     }
 
-    pub(crate) fn unreachable(message: impl Into<String>) -> Self {
+    pub(crate) fn unreachable(message: impl Into<Message>) -> Self {
         Self::new(ErrorKind::Unreachable, message)
     }
 
-    /// `reason` is a [`Denial::reason`].
-    pub(crate) fn denied(reason: &str, message: &str) -> Self {
+    /// Creates the error for a caller whose credential does not suffice. `reason` is a [`Denial::reason`].
+    #[must_use]
+    pub fn denied(reason: &str, message: &str) -> Self {
         let error = Self {
             is_denial: true,
-            ..Self::refused(format!("access denied: {message}"))
+            ..Self::refused(format!("access denied: {message}")).because(cause_of_denial(reason))
         };
         match reason {
             "no_certificate" => error.with_hint(
-                "pass one with --credential FILE or WEFT_CREDENTIAL, or put it into ~/.config/weft/credentials",
+                message!("pass one with --credential FILE or WEFT_CREDENTIAL, or put it into ~/.config/weft/credentials"),
             ),
             "expired" | "revoked" | "unknown_authority" => error.with_hint(
-                "get a new credential from an administrator, or run `weft credential rescue` on the leader's server",
+                message!("get a new credential from an administrator, or run `weft credential rescue` on the leader's server"),
             ),
             _ => error,
         }
@@ -137,22 +176,38 @@ impl Error {
             Denial::WrongName(message) => message.clone(),
             _ => format!("access denied at {address}: {denial}"),
         };
-        Self {
+        let error = Self {
             is_denial: true,
-            lacks_secret_of: matches!(denial, Denial::WrongSecret(_)).then(|| address.to_owned()),
-            ..Self::refused(message)
+            ..Self::refused(message).because(cause_of_denial(denial.reason()))
+        };
+        match denial {
+            Denial::WrongSecret(_) => error
+                .because(Reason::NeedsBootstrapSecret {
+                    address: address.to_owned(),
+                })
+                .with_hint(message!(
+                    "pass it with --bootstrap-secret-file, or run the command on that server with sudo"
+                )),
+            _ => error,
         }
     }
 
     pub(crate) fn in_no_cluster(address: &str) -> Self {
-        Self::unreachable(format!("the agent at {address} is in no cluster yet")).with_hint(
-            "run `weft init` or `weft join`; if a whole cluster has lost its metadata, run `weft recover`",
-        )
+        Self::unreachable(format!("the agent at {address} is in no cluster yet"))
+            .because(Reason::InNoCluster {
+                address: address.to_owned(),
+            })
+            .with_hint(message!(
+                "run `weft init` or `weft join`; if a whole cluster has lost its metadata, run `weft recover`"
+            ))
     }
 
-    pub(crate) fn no_agent(message: String) -> Self {
+    pub(crate) fn no_agent(message: impl Into<Message>) -> Self {
         Self::unreachable(message)
-            .with_hint("give the addresses of running agents with --cluster HOST:PORT,... or WEFT_CLUSTER")
+            .because(Reason::NoAgent)
+            .with_hint(message!(
+                "give the addresses of running agents with --cluster HOST:PORT,... or WEFT_CLUSTER"
+            ))
     }
 
     pub(crate) fn too_few_voters(down: &[String]) -> Self {
@@ -160,46 +215,64 @@ impl Error {
             "the cluster has no leader because too few voters are reachable; start the agents of {}",
             down.join(", ")
         ))
+        .because(Reason::NoLeader)
     }
 
-    /// Names the missing object and lists the existing ones of its kind.
+    /// Names the missing object.
+    pub fn missing(noun: &str, name: &str) -> Self {
+        Self::new(ErrorKind::NotFound, format!("{noun} `{name}` not found")).because(Reason::NotFound {
+            noun: Some(noun.to_owned()),
+            name: Some(name.to_owned()),
+        })
+    }
+
+    /// Names the missing object, and the first few existing objects of its kind.
     pub(crate) fn not_found(noun: &str, name: &str, existing: impl Iterator<Item = impl AsRef<str>>) -> Self {
-        let existing: Vec<String> = existing.map(|name| name.as_ref().to_owned()).collect();
+        let existing = Vec::from_iter(existing);
         let existing = if existing.is_empty() {
             "none".to_owned()
         } else {
-            existing.join(", ")
+            format_names(&existing)
         };
         let plural = match noun.strip_suffix("ry") {
             Some(stem) => format!("{stem}ries"),
             None => format!("{noun}s"),
         };
-        Self::new(
-            ErrorKind::NotFound,
-            format!("{noun} `{name}` not found; {plural}: {existing}"),
-        )
+        Self::missing(noun, name).with_detail(format!("{plural}: {existing}"))
     }
 
     /// Appends a clause to the message.
-    pub(crate) fn with_detail(mut self, detail: &str) -> Self {
-        self.message = format!("{}; {}", self.message, escape(detail));
+    pub(crate) fn with_detail(mut self, detail: impl Into<Message>) -> Self {
+        self.message += &message!("; {}", printable(&detail.into()));
         self
     }
 
     /// Adds the way out.
     #[must_use]
-    pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
-        self.hint = Some(escape(&hint.into()));
+    pub fn with_hint(mut self, hint: impl Into<Message>) -> Self {
+        self.hint = Some(printable(&hint.into()));
         self
+    }
+}
+
+/// Messages quote what users have typed and what agents have sent.
+fn printable(message: &Message) -> Message {
+    message.map_text(|text| shorten(&escape(text)))
+}
+
+fn cause_of_denial(reason: &str) -> Reason {
+    match reason {
+        "forbidden" | "wrong_name" => Reason::Forbidden { command: None },
+        _ => Reason::Unauthenticated,
     }
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.hint {
-            Some(hint) => write!(f, "{}: {hint}", self.message),
-            None => f.write_str(&self.message),
-        }
+        f.write_str(self.message.as_str())?;
+        self.hint
+            .iter()
+            .try_for_each(|hint| write!(f, ": {}", hint.as_str()))
     }
 }
 
@@ -221,7 +294,7 @@ mod tests {
     #[test]
     fn the_hint_is_displayed_but_is_not_part_of_the_message() {
         let error = Error::refused("volume v is in use").with_hint("use --force");
-        assert_eq!(error.message(), "volume v is in use");
+        assert_eq!(*error.message(), "volume v is in use");
         assert_eq!(error.to_string(), "volume v is in use: use --force");
     }
 }

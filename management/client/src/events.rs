@@ -2,9 +2,54 @@
 
 use std::os::unix::fs::MetadataExt as _;
 
-use weft_state::events::{EVENTS_MAX, Event};
+use schemars::JsonSchema;
+use serde::Serialize;
+use weft_state::events::{self, EVENTS_MAX};
+use weft_state::redundancy::VolumeHealth;
 
 use crate::{Client, Error, Result};
+
+/// One entry of the history. Its texts have no control characters.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct Event {
+    /// The event's number, from 1. Order events by this number, since the time is unreliable if a clock is wrong.
+    pub sequence: u64,
+    /// The cluster time, in seconds since 1970.
+    pub time: u64,
+    /// A stable code, such as `volume_deleted`. Later releases may add kinds.
+    pub kind: String,
+    /// What the subject is, such as `volume`; `None` in the events that 0.3.0 has recorded.
+    pub noun: Option<String>,
+    /// The name of the volume, pool, node, drive or cluster.
+    pub subject: String,
+    /// What happened, for people. The wording may change between releases.
+    pub message: String,
+    /// A stable code for the cause, in events of the kinds `owner_changed` and `node_down`.
+    pub cause: Option<String>,
+    /// The volume's new health, in events of the kind `volume_health_changed`.
+    pub health: Option<VolumeHealth>,
+    /// The name of the client's credential, or in an open cluster its `user@host`; `None` if the cluster acted by itself.
+    pub actor: Option<String>,
+    /// The IP address from which the actor's command came.
+    pub address: Option<String>,
+}
+
+impl From<events::Event> for Event {
+    fn from(stored: events::Event) -> Self {
+        Self {
+            sequence: stored.sequence,
+            time: stored.time,
+            kind: stored.kind,
+            noun: stored.noun,
+            subject: stored.subject,
+            message: stored.message,
+            cause: stored.cause,
+            health: stored.health,
+            actor: stored.actor,
+            address: stored.address,
+        }
+    }
+}
 
 /// Selects events.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,7 +107,10 @@ impl Client {
         let events = self
             .explain(self.metadata.events(query.after, fetched as u32).await)
             .await?;
-        Ok(EventPage::new(query, events))
+        Ok(EventPage::new(
+            query,
+            events.into_iter().map(Event::from).collect(),
+        ))
     }
 }
 

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use serde::Serialize;
+use weft_message::{Reason, message};
 use weft_state::ClusterMap;
 use weft_state::classes::format_classes;
 use weft_state::command::NewPool;
@@ -166,7 +167,9 @@ fn compare_volume(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> Resul
     let missing = labels.filter(|(key, value)| volume.services.labels.get(*key) != Some(value));
     differences.extend(missing.map(|(key, value)| Some(format!("it lacks the label {key}={value}"))));
     refuse_differences("volume", name, differences).map_err(|error| {
-        error.with_hint("choose another name, or change it with `weft volume resize` or `weft volume set`")
+        error.with_hint(message!(
+            "choose another name, or change it with `weft volume resize` or `weft volume set`"
+        ))
     })
 }
 
@@ -187,8 +190,11 @@ pub(crate) fn compare_pool(pool: &Pool, new: &NewPool, shards_per_domain: u8) ->
         ),
         difference("set of drive classes", &classes[0], &classes[1]),
     ];
-    refuse_differences("pool", &pool.name, differences)
-        .map_err(|error| error.with_hint("choose another name; `weft pool set` changes its settings"))
+    refuse_differences("pool", &pool.name, differences).map_err(|error| {
+        error.with_hint(message!(
+            "choose another name; `weft pool set` changes its settings"
+        ))
+    })
 }
 
 fn difference<T: PartialEq + Display>(field: &str, found: T, wanted: T) -> Option<String> {
@@ -203,5 +209,9 @@ fn refuse_differences(noun: &str, name: &str, differences: Vec<Option<String>>) 
     Err(Error::refused(format!(
         "{noun} {name} already exists and differs ({})",
         differences.join("; ")
-    )))
+    ))
+    .because(Reason::Differs {
+        noun: noun.to_owned(),
+        name: name.to_owned(),
+    }))
 }

@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
+use weft_message::message;
 use weft_proto::filter::{self, FilterId, FilterSpec};
 use weft_proto::grpc::admin::{self, CheckFilterRequest, ShowFiltersRequest};
 use weft_state::ClusterMap;
@@ -130,8 +131,10 @@ impl Client {
     async fn filter_values(&self, name: &str) -> Result<Vec<admin::FilterValue>> {
         let map = self.map().await?;
         let volume = volume_named(&map, name)?;
-        let unserved =
-            || Error::unreachable(format!("volume {name} is not served")).with_hint("see `weft health`");
+        let unserved = || {
+            Error::unreachable(format!("volume {name} is not served"))
+                .with_hint(message!("see `weft health`"))
+        };
         let owner = volume.phase.owner().and_then(|owner| map.nodes.get(&owner.node));
         let address = &owner.ok_or_else(unserved)?.control_address;
         let request = ShowFiltersRequest {
@@ -180,7 +183,7 @@ impl Client {
         let reply = agent::reply(address, self.data(address).await?.check_filter(request).await);
         reply
             .map(drop)
-            .map_err(|error| Error::new(error.kind(), format!("node {}: {}", node.name, error.message())))
+            .map_err(|error| Error::new(error.kind(), message!("node {}: {}", node.name, error.message())))
     }
 }
 

@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
+use weft_message::message;
 use weft_proto::grpc::admin::{AttachGuestRequest, DetachGuestRequest};
 use weft_proto::nqn::Nqn;
 use weft_state::hosts::{HostKind, guest_of_node};
@@ -175,8 +176,9 @@ impl Client {
                     "node {} may have a guest of volume {}: the node is up, but its agent at {} does not reply",
                     node.name, volume.name, node.control_address
                 );
-                return Err(Error::refused(message)
-                    .with_hint("stop that guest, and detach its NQN with `weft volume detach --host`"));
+                return Err(Error::refused(message).with_hint(message!(
+                    "stop that guest, and detach its NQN with `weft volume detach --host`"
+                )));
             }
             sleep(CONNECT_WAIT / 4).await;
         }
@@ -224,7 +226,7 @@ impl Client {
             let no_guest = format!("volume {} has no guest on the agent at {agent}", volume.name);
             if let Some(elsewhere) = &elsewhere {
                 return Err(Error::refused(format!("{no_guest}, and {elsewhere}"))
-                    .with_hint("select that node's agent with --agent"));
+                    .with_hint(message!("select that node's agent with --agent")));
             }
             // Access without any guest is left by an interrupted detach, which this call completes.
             if !volume.allowed_hosts.contains(&host) {
@@ -269,7 +271,9 @@ async fn check_no_other_guest<'a>(
                  not made for sharing",
                 node.name, volume.name
             ))
-            .with_hint("detach it there first, or use --shared for a cluster file system"));
+            .with_hint(message!(
+                "detach it there first, or use --shared for a cluster file system"
+            )));
         }
     }
     Ok(silent)

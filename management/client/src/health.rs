@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_message::{Message, message};
 use weft_proto::id::VolumeId;
 use weft_state::health::{Check, ClusterHealth, Code, HealthStatus, Severity, Tolerance};
 use weft_state::redundancy::VolumeHealth;
@@ -92,7 +93,7 @@ impl Client {
     }
 
     fn refused(&self, code: &str, error: Error) -> Box<NoLeader> {
-        let action = error.hint().unwrap_or_default();
+        let action = error.hint().cloned().unwrap_or_default();
         let refusal = check(code, Severity::Error, error.message(), action, self.seeds.clone());
         let health = HealthReport::new(vec![refusal]);
         Box::new(NoLeader { error, health })
@@ -209,7 +210,7 @@ impl NoLeader {
                 Some((address, _)) => Error::in_no_cluster(address),
                 None => Error::no_agent(format!("no agent replies at {}", seeds.join(", "))),
             };
-            let (message, action) = (error.message(), error.hint().unwrap_or_default());
+            let (message, action) = (error.message(), error.hint().cloned().unwrap_or_default());
             let health = HealthReport::new(vec![check(
                 NO_AGENT,
                 Severity::Error,
@@ -271,8 +272,8 @@ impl NoLeader {
                 .next()
                 .filter(|_| down.len() == agents.len());
             let action = moved.as_ref().map(|address| {
-                format!(
-                    "if the servers have new addresses, run `weft --cluster {address} join --agent NEW_ADDRESS` for each of the \
+                message!(
+                    "if the servers have new addresses, run `weft join --cluster {address} --agent NEW_ADDRESS` for each of the \
                      others; otherwise start their agents"
                 )
             });
@@ -284,7 +285,7 @@ impl NoLeader {
                 Code::NodeDown.label(),
                 Severity::Error,
                 &message,
-                action.as_deref().unwrap_or("start their agents"),
+                action.clone().unwrap_or_else(|| message!("start their agents")),
                 subjects,
             ));
             match moved.zip(action) {
@@ -337,16 +338,12 @@ pub(crate) fn check(
     code: &str,
     severity: Severity,
     message: &str,
-    action: &str,
+    action: impl Into<Message>,
     subjects: Vec<String>,
 ) -> Check {
     Check {
-        code: code.to_owned(),
-        severity,
-        message: message.to_owned(),
-        action: action.to_owned(),
         count: subjects.len(),
         subjects,
-        causes: Vec::new(),
+        ..Check::new(code, severity, message, &action.into())
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::{join_all, try_join_all};
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_message::message;
 use weft_proto::grpc::admin::{ListKeysRequest, NewVolumeKeyRequest};
 use weft_proto::id::NodeId;
 use weft_state::ClusterMap;
@@ -84,7 +85,7 @@ impl Client {
                      without it",
                     format_names(&volumes)
                 ))
-                .with_hint("copy the key to the other nodes first; `weft key status` says what each finds"));
+                .with_hint(message!("copy the key to the other nodes first; `weft key status` says what each finds")));
             }
         }
         Ok(())
@@ -100,7 +101,7 @@ impl Client {
         };
         let (keys, error) = match tokio::time::timeout(LIST_TIMEOUT, list).await {
             Ok(Ok(reply)) => (reply.ids, Some(reply.error).filter(|error| !error.is_empty())),
-            Ok(Err(error)) => (Vec::new(), Some(error.message().to_owned())),
+            Ok(Err(error)) => (Vec::new(), Some(error.message().to_string())),
             Err(_) => (Vec::new(), Some("it does not reply".to_owned())),
         };
         let node = node.name.clone();
@@ -120,10 +121,12 @@ impl Client {
                 "node {node} has no key, or cannot tell: {}",
                 error.as_deref().unwrap_or_default()
             ))
-            .with_hint("fix that first, or rotate without that node with --force"));
+            .with_hint(message!(
+                "fix that first, or rotate without that node with --force"
+            )));
         }
         let Some(id) = asked().find_map(|node| node.keys.first()) else {
-            return Err(Error::refused("no node has a key").with_hint("see `weft key status`"));
+            return Err(Error::refused("no node has a key").with_hint(message!("see `weft key status`")));
         };
         let others: Vec<String> = asked()
             .filter(|node| node.keys.first() != Some(id))
@@ -193,9 +196,11 @@ impl Client {
 fn cannot_encrypt(node: &Node, error: &Error) -> Error {
     Error::new(
         error.kind(),
-        format!("node {} cannot encrypt a volume: {}", node.name, error.message()),
+        message!("node {} cannot encrypt a volume: {}", node.name, error.message()),
     )
-    .with_hint("every node needs the cluster key, in a private file; `weft key status` says what each finds")
+    .with_hint(message!(
+        "every node needs the cluster key, in a private file; `weft key status` says what each finds"
+    ))
 }
 
 /// Refuses a rotation to the current key, since its success would be the cue to delete that key. Repeating the command is

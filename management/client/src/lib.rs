@@ -110,9 +110,8 @@ pub use doctor::{Diagnosis, DoctorOptions, Finding, Verdict};
 pub use drain::{DrainProgress, Target};
 pub use drive::{AddedDrive, DriveDetails, DriveFlag, DriveSource, DriveSpec, DriveStatus, DriveSummary};
 pub use erase::{Erasure, RemovedDrive};
-pub use error::Limit;
-pub use error::{Error, ErrorKind, Result};
-pub use events::{EventPage, EventQuery};
+pub use error::{Error, ErrorData, ErrorKind, Result};
+pub use events::{Event, EventPage, EventQuery};
 pub use existing::EnsuredVolume;
 pub use filters::{FilterInfo, FilterValue, VolumeFilter};
 pub use guest::{GuestAttachment, GuestSpec};
@@ -157,6 +156,7 @@ pub use volume::{
     VolumeState,
 };
 pub use volume_change::{ChangedVolume, VolumeChange};
+pub use weft_message::{Message, Reason};
 pub use weft_state::model::{Cause, Closing, Strength};
 pub use weft_state::settings::{ExtraOptions, VolumeOptions};
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::Serialize;
 use tonic::transport::Channel;
+use weft_message::message;
 use weft_proto::grpc::admin::admin_client::AdminClient;
 use weft_proto::grpc::admin::{InitRequest, JoinRequest};
 use weft_proto::id::NodeId;
@@ -116,16 +117,15 @@ impl Client {
         let map = self.map_without_volumes().await?;
         let name = spec.name;
         if spec.secure == Some(false) && !map.security.is_open() {
-            return Err(
-                Error::refused(format!("cluster {name} exists, and is secure")).with_hint("leave out --open")
-            );
+            return Err(Error::refused(format!("cluster {name} exists, and is secure"))
+                .with_hint(message!("leave out --open")));
         }
         let own = map.cluster.map(|cluster| u32::from(cluster.settings.voters));
         match spec.voters.zip(own).filter(|(wanted, own)| wanted != own) {
             Some((wanted, own)) => Err(Error::refused(format!(
                 "cluster {name} exists, and its number of voters is {own}"
             ))
-            .with_hint(format!("change that with `weft cluster set --voters {wanted}`"))),
+            .with_hint(message!("change that with `weft cluster set --voters {wanted}`"))),
             None => Ok(()),
         }
     }
@@ -133,7 +133,7 @@ impl Client {
     /// Checks that this client can connect to the agent at `agent`, which may be in no cluster.
     ///
     /// # Errors
-    /// `Refused` if the agent is in no cluster and would not obey this client. [`Error::lacks_secret_of`] says whether
+    /// `Refused` if the agent is in no cluster and would not obey this client. [`Error::reason`] says whether
     /// a bootstrap secret would help.
     pub async fn check_new_agent(&self, agent: &str) -> Result<()> {
         self.admin_of_new_agent(agent, false).await.map(drop)
@@ -161,7 +161,8 @@ impl Client {
             Err(denied) if denied.is_denial() => Err(denied),
             Ok(state) if state.state() != Some(IN_NO_CLUSTER) => {
                 let message = format!("the agent at {agent} is in an open cluster");
-                Err(Error::refused(message).with_hint("`weft security enable` makes that one secure"))
+                Err(Error::refused(message)
+                    .with_hint(message!("`weft security enable` makes that one secure")))
             }
             _ => Err(error),
         }

@@ -50,7 +50,7 @@ impl Client {
         let found = target.resolve(&map)?;
         let commands = vec![set_out(&found, true)];
         Ok(Marked {
-            blocked: map.missing_spare(&found.drives),
+            blocked: map.missing_spare(&found.drives).map(String::from),
             ..Marked::new(&map, &found, self.propose_all(commands).await?)
         })
     }

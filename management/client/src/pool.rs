@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_message::message;
 use weft_proto::band::Geometry;
 use weft_proto::compression::Compression;
 use weft_state::admission::{RebuildRoom, SpaceCommand};
@@ -281,7 +282,7 @@ impl Client {
         if known.is_some_and(|known| fast_pool.is_some() && known.fast_pool != fast_pool) {
             return Err(
                 Error::refused(format!("pool {name} exists, and does not have this fast pool"))
-                    .with_hint(format!("change that with `weft pool set {name} --fast-pool`")),
+                    .with_hint(message!("change that with `weft pool set {name} --fast-pool`")),
             );
         }
         let command = match shards_per_domain {
@@ -370,7 +371,9 @@ impl Client {
         let pool = pool_named(&map, name)?;
         if pool.pressure.admission.refuses_copies() {
             let message = format!("pool {name} is full, or the rest of it is kept for hosts");
-            return Err(Error::refused(message).with_hint("see `weft health` for ways to make room"));
+            return Err(
+                Error::refused(message).with_hint(message!("see `weft health` for ways to make room"))
+            );
         }
         // Errors are ignored, since the caller may lack the right to read the health. The owner stops the copy in time
         // anyway.

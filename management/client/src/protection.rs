@@ -45,6 +45,8 @@ pub struct GapInfo {
     pub message: String,
     /// What is being done, and what an operator can do.
     pub action: String,
+    /// The action as data, which a front end renders in its own terms.
+    pub advice: Vec<weft_message::Part>,
 }
 
 impl ProtectionInfo {
@@ -77,13 +79,15 @@ impl ProtectionInfo {
 
 impl GapInfo {
     pub(crate) fn new(map: &ClusterMap, volume: &Volume, protection: &Protection, gap: &Gap) -> Self {
+        let action = gap.advice(volume);
         Self {
             cause: gap.cause,
             state: gap.closing,
             at_risk: gap.is_risk(protection),
             remaining_bytes: gap.remaining_bytes,
             message: gap.describe(map.volumes.get(&gap.holder), protection),
-            action: gap.advice(volume),
+            action: action.as_str().to_owned(),
+            advice: action.parts().to_vec(),
         }
     }
 }

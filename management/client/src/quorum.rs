@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use weft_message::message;
 use weft_metadata::Status;
 use weft_proto::id::NodeId;
 use weft_state::ClusterMap;
@@ -39,7 +40,7 @@ pub(crate) fn check_removal(map: &ClusterMap, status: &Status, node: NodeId) -> 
     }
     match shortfall(map, status, &BTreeSet::from([node])) {
         None => Ok(()),
-        Some(shortfall) => Err(Error::refused(shortfall).with_hint(format!(
+        Some(shortfall) => Err(Error::refused(shortfall).with_hint(message!(
             "bring the missing voters back, as `weft health` advises; `weft node drain {name} --wait` passes its vote to another node that is up"
         ))),
     }

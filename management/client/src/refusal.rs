@@ -1,5 +1,6 @@
 //! Error messages for the metadata service's refusals, with names in place of IDs and with the way out.
 
+use weft_message::{Message, Reason, message};
 use weft_proto::band::Geometry;
 use weft_state::ClusterMap;
 use weft_state::capacity::recommended_geometry;
@@ -8,27 +9,19 @@ use weft_state::map::{DomainLevel, Drive, Pool};
 use weft_state::model::Operation;
 use weft_state::rule::EXPOSED_SERVERS_MAX;
 
-use crate::{Error, Limit, format_bytes, format_count, format_names, view};
+use crate::{Error, format_bytes, format_count, format_names, view};
 
 /// Converts a refusal into an error, taking names from `map`.
 pub(crate) fn to_error(refusal: &Refusal, map: &ClusterMap) -> Error {
-    let error = describe(refusal, map);
+    let in_use = |noun: &str, name: &str| Reason::InUse {
+        noun: noun.to_owned(),
+        name: name.to_owned(),
+    };
     match refusal {
-        Refusal::NoSpace { .. } | Refusal::WouldNotFit { .. } | Refusal::TooFewDomains { .. } => {
-            error.at_limit(Limit::Room)
+        Refusal::NodeIsDown(node) => {
+            let node = view::node_name(map, *node);
+            Error::refused(format!("node {node} is down")).because(Reason::NodeDown { node })
         }
-        // Released clients could not decode a variant for this refusal.
-        Refusal::Conflict(reason) if reason.starts_with("pool ") && reason.contains(" is full: ") => {
-            error.at_limit(Limit::Room)
-        }
-        Refusal::VolumeTooLarge { .. } => error.at_limit(Limit::Size),
-        _ => error,
-    }
-}
-
-fn describe(refusal: &Refusal, map: &ClusterMap) -> Error {
-    match refusal {
-        Refusal::NodeIsDown(node) => Error::refused(format!("node {} is down", view::node_name(map, *node))),
         Refusal::NodeInUse {
             node,
             drives,
@@ -43,6 +36,7 @@ fn describe(refusal: &Refusal, map: &ClusterMap) -> Error {
                 format_count(*drives, "drive"),
                 format_count(*volumes, "volume")
             ))
+            .because(in_use("node", &name))
             .with_hint(how_to_empty(map, "node", &name, &own, is_up))
         }
         Refusal::DriveInUse { drive, used_mib } => {
@@ -50,17 +44,13 @@ fn describe(refusal: &Refusal, map: &ClusterMap) -> Error {
             let name = found.map_or_else(|| drive.to_string(), |drive| drive.name.clone());
             let in_service = found.is_some_and(|drive| map.in_service(drive));
             let size = format_bytes(*used_mib << 20);
-            Error::refused(format!("drive {name} holds {size} of volume data")).with_hint(how_to_empty(
-                map,
-                "drive",
-                &name,
-                found.as_slice(),
-                in_service,
-            ))
+            Error::refused(format!("drive {name} holds {size} of volume data"))
+                .because(in_use("drive", &name))
+                .with_hint(how_to_empty(map, "drive", &name, found.as_slice(), in_service))
         }
-        Refusal::PoolInUse { pool, .. } => {
-            pool_in_use(map, pool).unwrap_or_else(|| Error::refused(refusal.to_string()))
-        }
+        Refusal::PoolInUse { pool, .. } => pool_in_use(map, pool)
+            .unwrap_or_else(|| Error::refused(refusal.clone()))
+            .because(in_use("pool", pool)),
         Refusal::WouldNotFit {
             pool,
             needed_mib,
@@ -70,6 +60,9 @@ fn describe(refusal: &Refusal, map: &ClusterMap) -> Error {
             format_bytes(*needed_mib << 20),
             format_bytes(*available_mib << 20)
         ))
+        .because(Reason::NoRoom {
+            pool: Some(pool.clone()),
+        })
         .with_hint("add drives or delete data first"),
         Refusal::VolumeTooLarge {
             geometry,
@@ -79,7 +72,11 @@ fn describe(refusal: &Refusal, map: &ClusterMap) -> Error {
             "{} exceeds the maximum size of a {geometry} volume, {}",
             format_bytes(*size_bytes),
             format_bytes(*max_bytes)
-        )),
+        ))
+        .because(Reason::TooLarge {
+            size_bytes: *size_bytes,
+            max_bytes: *max_bytes,
+        }),
         Refusal::WouldShrink {
             size_bytes,
             current_bytes,
@@ -87,8 +84,12 @@ fn describe(refusal: &Refusal, map: &ClusterMap) -> Error {
             "volumes cannot shrink: the current size is {}, and the requested size is {}",
             format_bytes(*current_bytes),
             format_bytes(*size_bytes)
-        )),
-        refusal => Error::refused(refusal.to_string()),
+        ))
+        .because(Reason::WouldShrink {
+            size_bytes: *size_bytes,
+            current_bytes: *current_bytes,
+        }),
+        refusal => Error::refused(refusal.clone()),
     }
 }
 
@@ -104,12 +105,13 @@ fn pool_in_use(map: &ClusterMap, name: &str) -> Option<Error> {
         .iter()
         .min_by_key(|volume| volume.allows(Operation::Untrash))?;
     let hint = match map.clones_of(first.id, None).next() {
-        _ if !first.allows(Operation::Untrash) => "delete them first".to_owned(),
-        Some(clone) => format!(
+        _ if !first.allows(Operation::Untrash) => message!("delete them first"),
+        Some(clone) => message!(
             "{} was deleted, and stays for its clone {1}; run `weft volume flatten {1}`, or delete that clone",
-            first.name, clone.name
+            first.name,
+            clone.name
         ),
-        None => format!("{0} is in the trash; run `weft trash purge {0}`", first.name),
+        None => message!("{0} is in the trash; run `weft trash purge {0}`", first.name),
     };
     let count = format_count(names.len(), "volume");
     Some(
@@ -129,18 +131,18 @@ impl From<Refusal> for Error {
 }
 
 /// The hint for a node or drive that cannot be removed yet.
-fn how_to_empty(map: &ClusterMap, noun: &str, name: &str, drives: &[&Drive], works: bool) -> String {
+fn how_to_empty(map: &ClusterMap, noun: &str, name: &str, drives: &[&Drive], works: bool) -> Message {
     let step = if !drives.is_empty() && drives.iter().all(|drive| drive.is_leaving()) {
-        "wait until the data has moved; `weft rebuild watch` shows the progress".to_owned()
+        message!("wait until the data has moved; `weft rebuild watch` shows the progress")
     } else if works {
-        format!("run `weft {noun} drain {name} --wait` first")
+        message!("run `weft {noun} drain {name} --wait` first")
     } else {
-        format!(
+        message!(
             "if it will not return, run `weft {noun} out {name}` and wait for the rebuild with `weft rebuild watch`"
         )
     };
     match map.missing_spare(drives) {
-        Some(spare) => format!("{spare}; then {step}"),
+        Some(spare) => message!("{spare}; then {step}"),
         None => step,
     }
 }
@@ -148,10 +150,10 @@ fn how_to_empty(map: &ClusterMap, noun: &str, name: &str, drives: &[&Drive], wor
 /// Explains that a volume's `geometry` needs more failure domains than the `domains` that have drives, and
 /// suggests an erasure code that fits.
 pub(crate) fn too_few_domains(map: &ClusterMap, pool: &Pool, geometry: Geometry, domains: u32) -> Error {
-    let error = domain_shortage(map, pool, geometry, domains).at_limit(Limit::Room);
-    let mut hint = "add some".to_owned();
+    let error = domain_shortage(map, pool, geometry, domains);
+    let mut hint = message!("add some");
     if let Some(suggestion) = fitting_geometry(map, pool, domains as usize) {
-        hint += &format!(", or say --ec {suggestion}");
+        hint += &message!(", or say `--ec {suggestion}`");
     }
     let fits_with = |shards_per_domain: &u8| {
         fits(
@@ -164,7 +166,7 @@ pub(crate) fn too_few_domains(map: &ClusterMap, pool: &Pool, geometry: Geometry,
         )
     };
     if let Some(shards) = (2..=geometry.m).find(fits_with) {
-        hint += &format!(
+        hint += &message!(
             ", or run `weft pool set {} --shards-per-domain {shards}`",
             pool.name
         );
@@ -190,8 +192,11 @@ pub(crate) fn too_few_domains_in_service(
     domains: u32,
 ) -> Error {
     let shortage = domain_shortage(map, pool, geometry, domains);
-    Error::refused(format!("{shortage} in service and not being drained"))
-        .with_hint("add some, bring back those that are down, or choose a narrower erasure code")
+    Error::refused(message!(
+        "{} in service and not being drained",
+        shortage.message()
+    ))
+    .with_hint("add some, bring back those that are down, or choose a narrower erasure code")
 }
 
 /// Explains why new volumes cannot have the default erasure code of `pool`, if that is so. Like the cluster, it counts
@@ -208,7 +213,7 @@ pub(crate) fn unusable_default(map: &ClusterMap, pool: &Pool) -> Option<Error> {
         .widest(pool.geometry.m, map.spread(pool, map.installed_drives(pool)));
     let suggestion = fitting_geometry(map, pool, staying).filter(|_| installed == staying);
     Some(match suggestion {
-        Some(suggestion) => error.with_hint(format!(
+        Some(suggestion) => error.with_hint(message!(
             "add some, or run `weft pool set {} --ec {suggestion}`",
             pool.name
         )),
@@ -237,4 +242,8 @@ fn domain_shortage(map: &ClusterMap, pool: &Pool, geometry: Geometry, domains: u
         "a {geometry} volume needs {} {unit}, and there are {domains}",
         geometry.n()
     ))
+    .because(Reason::TooFewDomains {
+        needed: geometry.n().into(),
+        available: domains,
+    })
 }

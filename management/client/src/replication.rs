@@ -7,6 +7,7 @@ mod link;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use weft_message::message;
 use weft_proto::id::VolumeId;
 use weft_state::ClusterMap;
 use weft_state::map::Volume;
@@ -128,9 +129,9 @@ fn group_named<'a>(map: &'a ClusterMap, name: &str) -> Result<Group<'a>> {
 fn source_named<'a>(site: &'a Site, name: &str) -> Result<&'a Volume> {
     let found = site.volumes.iter().find(|volume| volume.name == name);
     found.ok_or_else(|| {
-        Error::not_found("volume", name, site.volumes.iter().map(|volume| &volume.name)).with_hint(
-            "these are the peer's volumes that its credential names; see `weft credential set` at that site",
-        )
+        Error::not_found("volume", name, site.volumes.iter().map(|volume| &volume.name)).with_hint(message!(
+            "these are the peer's volumes that its credential names; see `weft credential set` at that site"
+        ))
     })
 }
 
@@ -162,7 +163,7 @@ impl Client {
                     "an interrupted command has created replica {}, which this one leaves out or gives other settings",
                     own.name
                 ))
-                .with_hint(format!("repeat that command, or run `weft replication delete {name}` first")));
+                .with_hint(message!("repeat that command, or run `weft replication delete {name}` first")));
             }
         }
         let mut replicas = Vec::new();

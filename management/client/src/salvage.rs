@@ -3,6 +3,7 @@
 //! [`Client::preview_salvage`] and [`Client::start_salvage`] return at once, and [`Client::salvage_result`] is polled.
 
 use serde::Serialize;
+use weft_message::{Message, message};
 use weft_metadata::client::ClientError;
 use weft_proto::id::VolumeId;
 use weft_state::command::Refusal;
@@ -39,7 +40,7 @@ pub struct SalvageReport {
     /// The node that the operator has to power off and name before the salvage can start.
     pub needs_powered_off: Option<String>,
     /// Another reason why the salvage cannot start yet, with the way out.
-    pub blocked: Option<String>,
+    pub blocked: Option<Message>,
     #[serde(skip)]
     id: VolumeId,
     #[serde(skip)]
@@ -49,7 +50,7 @@ pub struct SalvageReport {
 impl SalvageReport {
     /// Returns why the salvage cannot start if the operator states that the node `powered_off` is powered off.
     #[must_use]
-    pub fn obstacles(&self, powered_off: Option<&str>) -> Vec<String> {
+    pub fn obstacles(&self, powered_off: Option<&str>) -> Vec<Message> {
         let node = self.needs_powered_off.as_deref();
         let unfenced = node
             .filter(|node| powered_off != Some(node))
@@ -134,7 +135,7 @@ impl Client {
                 let error = Error::refused(format!(
                     "another request to salvage volume {name} has replaced this one"
                 ));
-                return Err(error.with_hint(format!("see `weft events {name}`")));
+                return Err(error.with_hint(message!("see `weft events {name}`")));
             }
         };
         let drives = request.drives.iter().filter_map(|drive| map.drives.get(drive));
@@ -169,14 +170,14 @@ fn existing(map: &ClusterMap, id: VolumeId) -> Result<&Volume> {
 }
 
 /// A salvage writes a new page map, which needs 1 + m failure domains like any other write.
-fn lack_of_domains(map: &ClusterMap, volume: &Volume) -> Option<String> {
+fn lack_of_domains(map: &ClusterMap, volume: &Volume) -> Option<Message> {
     let (pool, geometry) = map.tiers(volume).last()?;
     let usable = map
         .spread(pool, map.staying_drives(pool))
         .columns(map.rule(pool).grant_limit(geometry));
     let needed = usize::from(geometry.m) + 1;
     (usable < needed).then(|| {
-        format!(
+        message!(
             "a salvage writes to {}, and pool {} has {usable} in service; add a drive (`weft drive add`) or a node first",
             format_count(needed, "failure domain"),
             pool.name

@@ -82,7 +82,7 @@ impl Client {
                 true => None,
                 false => Some(match self.inspect(&node.control_address).await {
                     Ok(agent) => agent.security_obstacle().unwrap_or("its next step").to_owned(),
-                    Err(error) => error.message().to_owned(),
+                    Err(error) => error.message().to_string(),
                 }),
             };
             NodeSecurity {

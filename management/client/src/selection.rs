@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_message::message;
 use weft_state::ClusterMap;
 use weft_state::labels::Selector;
 use weft_state::map::Volume;
@@ -42,7 +43,7 @@ impl Client {
         let names = Vec::from_iter(selected(&map, selector).map(|volume| volume.name.clone()));
         if names.is_empty() {
             let error = Error::new(ErrorKind::NotFound, format!("no volume matches {selector}"));
-            return Err(error.with_hint("`weft volume list` shows their labels"));
+            return Err(error.with_hint(message!("`weft volume list` shows their labels")));
         }
         Ok(names)
     }

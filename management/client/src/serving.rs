@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weft_message::message;
 use weft_proto::id::VolumeId;
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
@@ -33,7 +34,7 @@ impl Client {
             // The call has a limit of its own, and reports a cluster that does not reply.
             if let Ok(Some(name)) = self.lost_among(volumes).await {
                 return Error::refused(format!("volume {name} is lost"))
-                    .with_hint("`weft health` names the way out");
+                    .with_hint(message!("`weft health` names the way out"));
             }
         }
     }
@@ -78,7 +79,7 @@ impl Client {
                     return Ok(());
                 }
                 return Err(Error::refused(format!("volume {} is not served", volume.name))
-                    .with_hint("`weft health` says why"));
+                    .with_hint(message!("`weft health` says why")));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

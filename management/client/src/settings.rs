@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_message::message;
 use weft_state::healing::{HealCommand, Policy, PolicySetting};
 use weft_state::{Command, Level};
 
@@ -176,9 +177,8 @@ impl SettingsChange {
                 rate(min),
                 rate(max)
             );
-            return Err(
-                Error::invalid(message).with_hint("set --rebuild-min-rate and --rebuild-max-rate together")
-            );
+            return Err(Error::invalid(message)
+                .with_hint(message!("set --rebuild-min-rate and --rebuild-max-rate together")));
         }
         Ok(())
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout};
+use weft_message::message;
 use weft_state::ClusterMap;
 use weft_state::map::{Phase, Volume};
 use weft_state::model::Operation;
@@ -118,7 +119,7 @@ impl Client {
         if map.shutdown.is_none() {
             return Err(
                 Error::refused("the cluster was resumed before its volumes were closed")
-                    .with_hint("see `weft events`"),
+                    .with_hint(message!("see `weft events`")),
             );
         }
         let is_open = |volume: &&Volume| {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::time::Instant;
+use weft_message::message;
 use weft_proto::grpc::admin::CountSnapshotsRequest;
 use weft_proto::id::{SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
@@ -197,7 +198,9 @@ impl Client {
                 return Err(Error::refused(format!(
                     "snapshot {name} could not be taken within {seconds} s, and was given up"
                 ))
-                .with_hint("check with `weft health` that each volume serves and its pool has space"));
+                .with_hint(message!(
+                    "check with `weft health` that each volume serves and its pool has space"
+                )));
             }
         }
     }
@@ -249,10 +252,10 @@ impl Client {
         let (id, snapshot) = snapshot_named(found, name)?;
         let hosts = Vec::from_iter(snapshot.allowed_hosts.iter().map(ToString::to_string));
         let mut obstacles = Vec::new();
-        let mut hint = "delete it with --force".to_owned();
+        let mut hint = message!("delete it with --force");
         if let Some(host) = hosts.first() {
             obstacles.push(format!("is in use by {}", crate::format_names(&hosts)));
-            hint = format!("run `weft volume detach {volume}@{name} --host {host}` first, or {hint}");
+            hint = message!("run `weft volume detach {volume}@{name} --host {host}` first, or {hint}");
         }
         if snapshot.point().is_some() && found.services.replica().is_none() {
             let point =
@@ -301,7 +304,7 @@ impl Client {
             return Err(Error::refused(format!(
                 "the revert of volume {volume} did not finish within {seconds} s and is still in progress"
             ))
-            .with_hint("see `weft health`"));
+            .with_hint(message!("see `weft health`")));
         }
         Ok(SnapshotInfo::new(&map, found, snapshot, known))
     }

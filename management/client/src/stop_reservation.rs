@@ -101,7 +101,7 @@ impl Client {
         };
         match self.metadata.propose(reserve.into()).await {
             Err(ClientError::Refused(Refusal::Conflict(reason))) => {
-                return Ok(StopVerdict::no(names, reason));
+                return Ok(StopVerdict::no(names, reason.into()));
             }
             result => self.explain(result).await?,
         };

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use weft_message::message;
 use weft_proto::filter;
 use weft_state::map::Volume;
 use weft_state::model::{Kind, Operation};
@@ -150,7 +151,7 @@ impl Client {
         };
         let (_, map) = self.wait_until(is_settled).await?;
         if map.volume_named(temporary_name).is_some() {
-            return Err(Error::refused(format!(
+            return Err(Error::refused(message!(
                 "volume {temporary_name} exists, so another attempt is running or was killed; if it was, run \
                  `weft volume delete {temporary_name}`"
             )));
@@ -178,34 +179,34 @@ fn check_same_options(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> R
     let geometry = volume.next_geometry.unwrap_or(volume.geometry);
     let compression = volume.services.compression;
     let former = if volume.pool != pool.id {
-        format!("--pool {}", view::pool_name(map, volume.pool))
+        message!("--pool {}", view::pool_name(map, volume.pool))
     } else if geometry != spec.geometry.unwrap_or(pool.geometry) {
-        format!("--ec {geometry}")
+        message!("--ec {geometry}")
     } else if volume.size_bytes != spec.size_bytes {
-        format!("a size of {}", format_bytes(volume.size_bytes))
+        message!("a size of {}", format_bytes(volume.size_bytes))
     } else if compression != spec.compression.unwrap_or(pool.compression) {
-        format!("--compression {compression}")
+        message!("--compression {compression}")
     } else if volume.services.labels != spec.labels {
-        format!(
+        message!(
             "the labels `{}`",
             weft_state::labels::format(&volume.services.labels)
         )
     } else if filter::format(&volume.services.filters) != filter::format(&spec.filters) {
-        format!("the filters `{}`", filter::format(&volume.services.filters))
+        message!("the filters `{}`", filter::format(&volume.services.filters))
     } else if volume.services.is_encrypted() != spec.encrypt {
         if spec.encrypt {
             "no encryption"
         } else {
             "encryption"
         }
-        .to_owned()
+        .into()
     } else {
         return Ok(());
     };
-    Err(Error::refused(format!(
+    Err(Error::refused(message!(
         "an interrupted restore had other options, namely {former}"
     ))
-    .with_hint(format!(
+    .with_hint(message!(
         "repeat those to resume it, or run `weft volume delete {}`",
         volume.name
     )))

@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::time::Instant;
+use weft_message::message;
 use weft_metadata::ClientError;
 use weft_proto::grpc::admin::HashProgramRequest;
 use weft_state::map::Node;
@@ -35,11 +36,15 @@ pub(crate) fn check_floor(map: &ClusterMap) -> Result<()> {
     );
     let hint = match map.outdated {
         Some(_) => {
-            "the cluster's metadata is outdated, so the agents do not raise the level; run `weft recover`"
+            message!(
+                "the cluster's metadata is outdated, so the agents do not raise the level; run `weft recover`"
+            )
         }
         None => {
-            "use the `weft` of the agents' release. To upgrade, bring all servers to 0.3.0 and run its `weft upgrade \
+            message!(
+                "use the `weft` of the agents' release. To upgrade, bring all servers to 0.3.0 and run its `weft upgrade \
              finish`, or stop all agents and start this release on every server"
+            )
         }
     };
     Err(Error::refused(message).with_hint(hint))
@@ -144,8 +149,10 @@ impl Client {
                 status.level,
                 status.obstacles().join(", ")
             );
-            let hint = "run the new release on every node; remove a node that is gone for good with `weft node out` and \
-                        `weft node remove`";
+            let hint = message!(
+                "run the new release on every node; remove a node that is gone for good with `weft node out` and \
+                        `weft node remove`"
+            );
             return Err(Error::refused(message).with_hint(hint));
         }
         let start = Instant::now();

@@ -54,13 +54,7 @@ pub fn block_size(bytes: u32) -> Result<()> {
 pub(crate) fn options(set: impl FnOnce(&mut VolumeOptions)) -> Result<()> {
     let mut options = VolumeOptions::default();
     set(&mut options);
-    options.check().map_err(|invalid| {
-        let error = Error::invalid(invalid.message);
-        match invalid.hint {
-            Some(hint) => error.with_hint(hint),
-            None => error,
-        }
-    })
+    options.check().map_err(Error::invalid)
 }
 
 /// Checks the number of Raft voters.

@@ -5,6 +5,7 @@ use std::fmt;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_message::{Reason, message};
 use weft_metadata::client::ClientError;
 use weft_proto::band::Geometry;
 use weft_proto::compression::Compression;
@@ -370,7 +371,7 @@ impl Client {
         }
         if map.nodes[&node].draining {
             return Err(
-                Error::refused(format!("node {to} is being drained")).with_hint(format!(
+                Error::refused(format!("node {to} is being drained")).with_hint(message!(
                     "choose another node, or run `weft node drain {to} --cancel`"
                 )),
             );
@@ -380,7 +381,9 @@ impl Client {
                 "node {to} lacks filter {}, which volume {name} has",
                 filter.title()
             );
-            return Err(Error::refused(message).with_hint("choose a node that `weft filter list` names"));
+            return Err(
+                Error::refused(message).with_hint(message!("choose a node that `weft filter list` names"))
+            );
         }
         for filter in &map.volumes[&volume].services.filters {
             self.check_filter(&map.nodes[&node], name, filter).await?;
@@ -402,11 +405,17 @@ impl Client {
             } else {
                 "is no longer pending, possibly because that node failed"
             };
+            let reason = if volume.move_to == Some(node) {
+                Reason::InProgress
+            } else {
+                Reason::Refused
+            };
             return Err(Error::refused(format!(
                 "the move of volume {name} to {to} did not finish within {} s and {outcome}",
                 self.timeout.as_secs()
             ))
-            .with_hint(format!("see `weft volume show {name}`")));
+            .because(reason)
+            .with_hint(message!("see `weft volume show {name}`")));
         }
         Ok(MovedVolume {
             owner: to.to_owned(),
@@ -552,15 +561,20 @@ impl Client {
             (false, false) => "destroy the volume and those snapshots for good",
         });
         let first_step = if volume.all_hosts().next().is_some() {
-            "run `weft volume detach` first".to_owned()
+            message!("run `weft volume detach` first")
         } else {
-            format!("see `weft snapshot list {name}`")
+            message!("see `weft snapshot list {name}`")
         };
         Err(
-            Error::refused(format!("volume {name} {}", obstacles.join(", and "))).with_hint(format!(
-                "{first_step}, or delete it with --force to {}",
-                effects.join(" and ")
-            )),
+            Error::refused(format!("volume {name} {}", obstacles.join(", and ")))
+                .because(Reason::InUse {
+                    noun: "volume".into(),
+                    name: name.clone(),
+                })
+                .with_hint(message!(
+                    "{first_step}, or delete it with --force to {}",
+                    effects.join(" and ")
+                )),
         )
     }
 
@@ -581,7 +595,8 @@ impl Client {
                 "the deletion of volume {} did not finish within {} s and is still in progress",
                 volume.name,
                 self.timeout.as_secs()
-            )));
+            ))
+            .because(Reason::InProgress));
         }
         Ok(())
     }
@@ -633,21 +648,21 @@ impl VolumeDetails {
 
 pub(crate) fn volume_named<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Volume> {
     map.volume_named(name).ok_or_else(|| {
-        let (trashed, others): (Vec<_>, Vec<_>) = map
+        let mut deletions = map
             .volumes
             .values()
-            .partition(|volume| volume.services.kind() == Kind::Trashed);
-        let error = Error::not_found("volume", name, others.iter().map(|volume| &volume.name));
-        match trashed
-            .iter()
-            .flat_map(|volume| volume.services.deletion())
-            .any(|trashed| trashed.name == name)
-        {
-            true => error.with_hint(format!(
-                "it is in the trash; `weft trash restore {name}` brings it back"
-            )),
-            false => error,
-        }
+            .filter(|volume| volume.services.kind() == Kind::Trashed);
+        let is_trashed = deletions.any(|volume| {
+            volume
+                .services
+                .deletion()
+                .is_some_and(|trashed| trashed.name == name)
+        });
+        Error::missing("volume", name).with_hint(if is_trashed {
+            message!("it is in the trash; `weft trash restore {name}` brings it back")
+        } else {
+            message!("see `weft volume list`")
+        })
     })
 }
 

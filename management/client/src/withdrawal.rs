@@ -1,5 +1,6 @@
 //! Waits until a host that has lost its access or a secret can change nothing any more ([`weft_state::withdrawal`]).
 
+use weft_message::message;
 use weft_state::ClusterMap;
 use weft_state::map::{Phase, Volume};
 use weft_state::model::Operation;
@@ -58,7 +59,8 @@ impl Client {
             volume.name,
             owner.unwrap_or_default()
         );
-        Err(Error::refused(message)
-            .with_hint("`weft health` says why the volume is not served; then repeat the command"))
+        Err(Error::refused(message).with_hint(message!(
+            "`weft health` says why the volume is not served; then repeat the command"
+        )))
     }
 }

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use weft_message::message;
 use weft_proto::nqn::Nqn;
 use weft_state::hosts::{HostKind, MOUNT_PREFIX};
 use weft_state::map::Volume;
@@ -144,7 +145,8 @@ impl Client {
                 others[0],
                 format_names(&connections.unknown)
             );
-            return Err(Error::refused(message).with_hint("if that machine is off, run `weft volume detach`"));
+            return Err(Error::refused(message)
+                .with_hint(message!("if that machine is off, run `weft volume detach`")));
         }
         for other in &others {
             self.disallow_host(volume, other).await?;

@@ -3,6 +3,7 @@
 use std::str::FromStr;
 
 use aws_lc_rs::digest::{Algorithm, Context, SHA3_256, SHA256, SHA512};
+use weft_message::message;
 
 use crate::error::{Result, refused};
 
@@ -80,7 +81,7 @@ impl Hasher {
         let context = self.verifying.as_ref().or(self.reported.as_ref());
         let found = hex_digest(context.expect("an expected checksum has a context"));
         if found != *digest {
-            return Err(refused(format!(
+            return Err(refused(message!(
                 "does not match --checksum: it has {name}:{found}, not {name}:{digest}"
             )));
         }

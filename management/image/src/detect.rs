@@ -3,6 +3,8 @@
 //! A guest can write any header onto its disk, so a signature alone never selects a decoder. The format option or the
 //! file's extension must agree with it.
 
+use weft_message::{Message, message};
+
 use crate::Options;
 use crate::error::{Error, Result, refused};
 use crate::format::{Format, Layout, Packing};
@@ -92,7 +94,7 @@ impl Claim {
         match (found, self.named_foreign) {
             (Some(Signature::Container(layout)), _) if layout == claimed => Ok(layout),
             (None | Some(Signature::Packing(_)), Some(Foreign { noun, advice, .. })) => Err(refused(
-                format!("is named like {noun}; {advice}, or {}", raw_advice(packing)),
+                message!("is named like {noun}; {advice}, or {}", raw_advice(packing)),
             )),
             (Some(signature), _) => Err(self.unexpected(signature, packing)),
             (None, None) if claimed == Layout::Raw => Ok(Layout::Raw),
@@ -104,16 +106,16 @@ impl Claim {
     pub(crate) fn unexpected(&self, found: Signature, packing: Option<Packing>) -> Error {
         let noun = found.noun();
         let problem = match (found, packing) {
-            (Signature::Foreign(format), None) => format!("is {noun}; {}", format.advice),
+            (Signature::Foreign(format), None) => message!("is {noun}; {}", format.advice),
             (Signature::Foreign(format), Some(outer)) => {
-                format!(
+                message!(
                     "is {noun} inside {}; unpack it and {}",
                     outer.noun(),
                     format.advice
                 )
             }
             (Signature::Packing(_), Some(outer)) => {
-                format!("is {noun} inside {}; unpack it first", outer.noun())
+                message!("is {noun} inside {}; unpack it first", outer.noun())
             }
             (Signature::Packing(found), None) => {
                 let layout = Some(self.claimed_layout()).filter(|layout| *layout != Layout::Raw);
@@ -121,27 +123,31 @@ impl Claim {
                     layout,
                     packing: Some(found),
                 };
-                format!("looks like {noun}; use `--format {format}` to unpack it")
+                message!("looks like {noun}; use `--format {format}` to unpack it")
             }
             (Signature::Container(layout), _) => {
                 let format = Format::new(layout, packing);
-                format!("looks like {noun}; use `--format {format}` to decode it")
+                message!("looks like {noun}; use `--format {format}` to decode it")
             }
         };
-        refused(format!("{problem}, or {}", raw_advice(packing)))
+        refused(message!("{problem}, or {}", raw_advice(packing)))
     }
 }
 
 fn missing(noun: &str, is_declared: bool, packing: Option<Packing>) -> Error {
-    let origin = if is_declared { "--format" } else { "its name" };
-    refused(format!(
+    let origin = if is_declared {
+        message!("--format")
+    } else {
+        message!("its name")
+    };
+    refused(message!(
         "is not {noun}, although {origin} says so; {}",
         raw_advice(packing)
     ))
 }
 
-fn raw_advice(packing: Option<Packing>) -> String {
-    format!(
+fn raw_advice(packing: Option<Packing>) -> Message {
+    message!(
         "use `--format {}` if it is a raw disk",
         Format::new(Layout::Raw, packing)
     )

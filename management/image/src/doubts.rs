@@ -2,6 +2,8 @@
 
 use std::fmt::Display;
 
+use weft_message::message;
+
 use crate::error::{Result, refused};
 use crate::format::Format;
 
@@ -24,7 +26,7 @@ impl Doubts {
     pub(crate) fn raise(&mut self, problem: impl Display) -> Result<()> {
         if !self.is_forced {
             let format = self.format;
-            return Err(refused(format!(
+            return Err(refused(message!(
                 "{problem}; use `--force --format {format}` to import it anyway"
             )));
         }

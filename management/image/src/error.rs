@@ -3,12 +3,14 @@
 use std::fmt::Display;
 use std::io;
 
+use weft_message::Message;
+
 /// The reason why an image cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The image is damaged, unsupported or ambiguous. The text follows the image's name: "is empty".
     #[error("{0}")]
-    Refused(String),
+    Refused(Message),
     /// The input or the scratch file failed.
     #[error(transparent)]
     Io(io::Error),
@@ -25,7 +27,7 @@ impl From<io::Error> for Error {
     }
 }
 
-pub(crate) fn refused(text: impl Into<String>) -> Error {
+pub(crate) fn refused(text: impl Into<Message>) -> Error {
     Error::Refused(text.into())
 }
 

@@ -3,6 +3,8 @@
 use std::io::{self, Read as _};
 use std::path::PathBuf;
 
+use weft_message::message;
+
 use crate::checksum::{Checksum, Hasher};
 use crate::container::{Container, Header};
 use crate::detect::Claim;
@@ -144,7 +146,7 @@ impl Opening {
             return Container::open(header, file);
         }
         let Some(directory) = &self.scratch_directory else {
-            return Err(refused(format!(
+            return Err(refused(message!(
                 "is {} in a stream, which needs scratch space; \
                  unpack it and make it raw with `qemu-img convert -O raw`, or use `weft volume import`",
                 self.layout.noun()

@@ -68,7 +68,7 @@ impl StorageNode {
             Ok(state) if state.state() == Some(IN_NO_CLUSTER) => Agent::InNoCluster,
             Ok(state) if state.incarnation().is_some() && !state.is_stopping() => Agent::Serving,
             Ok(_) => Agent::Changing,
-            Err(error) => Agent::Unknown(error.message().to_owned()),
+            Err(error) => Agent::Unknown(error.message().to_string()),
         };
     }
 }

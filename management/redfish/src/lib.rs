@@ -31,8 +31,18 @@ use resource::{Reply, Result};
 /// The service's root.
 const ROOT: &str = "/redfish/v1";
 
-/// The flags in the cluster's messages for which Redfish has a property.
-const FIELDS: [(&str, &str); 1] = [("ec", "Oem.Weft.ErasureCode")];
+/// Redfish has a property for one option of the cluster's advice. Operations keep their `weft` commands.
+struct Properties;
+
+impl weft_message::Terms for Properties {
+    fn step(&self, _: &weft_message::Step) -> Option<String> {
+        None
+    }
+
+    fn option(&self, name: &str, _: Option<&str>) -> Option<String> {
+        (name == "ec").then(|| "`Oem.Weft.ErasureCode`".to_owned())
+    }
+}
 
 /// A request whose caller is known.
 struct Call {
@@ -56,7 +66,7 @@ async fn handle(State(authenticator): State<Arc<Authenticator>>, request: Reques
     let segments: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).skip(1).collect();
     let mut response = match serve(authenticator, &segments, request).await {
         Ok(reply) => reply.respond(),
-        Err(failure) => resource::error_response(&failure.with_field_names(&FIELDS)),
+        Err(failure) => resource::error_response(&failure.in_terms_of(&Properties)),
     };
     let headers = response.headers_mut();
     headers.insert("odata-version", HeaderValue::from_static("4.0"));

@@ -12,6 +12,7 @@ use serde::Serialize;
 use weft_backup::{Entry, Location, Pruned, Repository, Verified};
 use weft_client::{Error, ErrorKind, Reference, Result};
 use weft_encryption::ClusterKey;
+use weft_message::message;
 use weft_state::ClusterMap;
 use weft_state::map::Volume;
 use weft_state::services::{Purpose, Snapshot};
@@ -150,10 +151,13 @@ impl Backups {
         let Self { location, keys, .. } = self;
         let (id, remedy) = match &self.expected {
             Expected::Nothing => return self.open_or_begin().await,
-            Expected::Existing => (None, "give --new-repository if this is its first backup"),
+            Expected::Existing => (
+                None,
+                message!("give --new-repository if this is its first backup"),
+            ),
             Expected::Id(id) => (
                 Some(id),
-                "start again with `weft backup schedule set … --new-repository`",
+                message!("start again with `weft backup schedule set … --new-repository`"),
             ),
         };
         match Repository::open(location, keys).await {
@@ -173,7 +177,7 @@ impl Backups {
                 .map_err(of_repository);
         }
         Repository::open(location, keys).await.map_err(|error| match error {
-            weft_backup::Error::NotFound(_) => Error::refused(format!(
+            weft_backup::Error::NotFound(_) => Error::refused(message!(
                 "{location} has no repository, and a new one in S3 needs a key; give --key-file, or --no-encrypt to let \
                  the service read the data (in an agent's [[api.repository]]: key_file, or no_encrypt = true)"
             )),
@@ -219,9 +223,9 @@ impl Backups {
                 .await?;
             found.extend(missing.into_iter().map(Verified::missing));
             if found.is_empty() {
-                return Err(weft_backup::Error::NotFound(
-                    "the repository has no complete backup, so nothing was verified".to_owned(),
-                ));
+                return Err(weft_backup::Error::NotFound(message!(
+                    "the repository has no complete backup, so nothing was verified"
+                )));
             }
             Ok(found)
         };
@@ -257,20 +261,15 @@ impl Backups {
 
 fn of_repository(error: weft_backup::Error) -> Error {
     use weft_backup::Error as Backup;
-    let kind = match &error {
-        Backup::Invalid(_) => ErrorKind::Invalid,
-        Backup::NotFound(_) => ErrorKind::NotFound,
-        Backup::Refused(_) => ErrorKind::Refused,
-        Backup::Damaged { .. } => {
-            return Error::new(ErrorKind::Other, format!("{error}; see `weft backup verify`"));
-        }
-        Backup::Volume(inner) => match inner.downcast_ref::<Error>() {
-            Some(inner) => return inner.clone(),
-            None => ErrorKind::Other,
-        },
-        Backup::Store(_) | Backup::Directory(_) => ErrorKind::Other,
-    };
-    Error::new(kind, error.to_string())
+    match error {
+        Backup::Invalid(message) => Error::invalid(message),
+        Backup::NotFound(message) => Error::new(ErrorKind::NotFound, message),
+        Backup::Refused(message) => Error::refused(message),
+        Backup::Directory(message) => Error::new(ErrorKind::Other, message),
+        Backup::Damaged { .. } => Error::new(ErrorKind::Other, message!("{error}; see `weft backup verify`")),
+        Backup::Volume(ref inner) if let Some(inner) = inner.downcast_ref::<Error>() => inner.clone(),
+        Backup::Volume(_) | Backup::Store(_) => Error::new(ErrorKind::Other, error.to_string()),
+    }
 }
 
 fn of_volume(error: Error) -> weft_backup::Error {

@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use weft_client::{Client, Error, ErrorKind, Result, VolumeOptions};
 use weft_image::{Input, Opening, Options, Reader, Summary, Writer};
+use weft_message::{Message, message};
 
 use crate::export::{self, Export, Sink};
 use crate::import::{self, BATCH_CHUNKS, Image, Import};
@@ -40,7 +41,7 @@ pub struct Imported {
     /// The SHA-256 of the image, unless it was not asked for.
     pub sha256: Option<String>,
     /// What is doubtful about the image.
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Message>,
 }
 
 async fn on_thread<T: Send + 'static, E: From<std::io::Error> + Send + 'static>(
@@ -59,7 +60,7 @@ async fn read<T: Send + 'static>(
         .await
         .unwrap_or_else(|error| Err(weft_image::Error::Io(error)));
     result.map_err(|error| match error {
-        weft_image::Error::Refused(problem) => Error::refused(format!("{label} {problem}")),
+        weft_image::Error::Refused(problem) => Error::refused(message!("{label} {problem}")),
         weft_image::Error::Io(error) => error
             .downcast()
             .unwrap_or_else(|error| Error::new(ErrorKind::Other, format!("cannot read {label}: {error}"))),
@@ -96,14 +97,16 @@ pub async fn import(
         return Err(Error::refused(format!(
             "{label} does not say how long it is, so it would look complete if its sender failed"
         ))
-        .with_hint("give --length or --checksum, or use --force to take whatever arrives"));
+        .with_hint(message!(
+            "give --length or --checksum, or use --force to take whatever arrives"
+        )));
     }
     let block_bytes = source
         .block_bytes
         .or(reader.block_bytes())
         .unwrap_or(image.block_bytes);
     let mismatch = reader.block_bytes().filter(|found| *found != block_bytes).map(|found| {
-        format!("the partition table is for blocks of {found} bytes, so hosts will not find it; import the image without --block-bytes")
+        message!("the partition table is for blocks of {found} bytes, so hosts will not find it; import the image without --block-bytes")
     });
     image.block_bytes = block_bytes;
     let mut import = Import::begin_with(client, name, image, options, observer).await?;
@@ -122,7 +125,7 @@ pub async fn import(
             warnings: summary
                 .warnings
                 .iter()
-                .map(|warning| format!("{label} {warning}"))
+                .map(|warning| message!("{label} {warning}"))
                 .chain(mismatch)
                 .collect(),
         }),

@@ -4,6 +4,7 @@ use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use weft_client::{
     CHUNK_BYTES, Client, Error, Result, UnfinishedVolume, VolumeOptions, VolumeSpec, format_bytes, validate,
 };
+use weft_message::{Message, message};
 
 use crate::{DEPTH, Log, Observer, is_zero};
 
@@ -62,7 +63,7 @@ pub(crate) fn volume_spec(name: &str, image: &Image, options: &VolumeOptions) ->
         .checked_next_multiple_of(CHUNK_BYTES);
     let needed = needed.ok_or_else(|| Error::refused(format!("{} is too large", image.label)))?;
     if let Some(size) = options.size_bytes.filter(|size| *size < needed) {
-        return Err(Error::refused(format!(
+        return Err(Error::refused(message!(
             "--size {} is less than the image's {}",
             format_bytes(size),
             format_bytes(needed)
@@ -146,8 +147,8 @@ impl<'a> Import<'a> {
         self.finish(offset).await
     }
 
-    fn refused(&self, problem: &str) -> Error {
-        Error::refused(format!("{} {problem}", self.image.label))
+    fn refused(&self, problem: impl Into<Message>) -> Error {
+        Error::refused(message!("{} {}", self.image.label, problem.into()))
     }
 
     pub(crate) async fn check_room(&self, observer: &impl Observer) -> Result<()> {
@@ -161,7 +162,7 @@ impl<'a> Import<'a> {
 
     async fn grow_to(&mut self, end: u64) -> Result<()> {
         if end > self.spec.size_bytes && !self.may_grow {
-            return Err(self.refused(&format!(
+            return Err(self.refused(&message!(
                 "is larger than --size {}",
                 format_bytes(self.spec.size_bytes)
             )));

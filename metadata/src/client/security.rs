@@ -86,20 +86,18 @@ impl MetadataClient {
             let request = self.claim.request(grpc::ProposeRequest { proposal });
             async move {
                 let mut stub = SecurityClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-                attempt(
-                    stub.call(request)
-                        .await?
-                        .into_inner()
-                        .result
-                        .map(|result| match result {
-                            grpc::propose_reply::Result::Reply(reply) => Ok(reply),
-                            grpc::propose_reply::Result::Redirect(redirect) => Err(redirect),
-                        }),
-                )
+                let reply = stub.call(request).await?.into_inner();
+                attempt(reply.result.map(|result| match result {
+                    grpc::propose_reply::Result::Reply(sealed) => Ok((sealed, reply.messages)),
+                    grpc::propose_reply::Result::Redirect(redirect) => Err(redirect),
+                }))
             }
         });
         async move {
-            match open(Kind::PROPOSAL, &asked.await?)? {
+            let (sealed, messages) = asked.await?;
+            let mut answer: SecurityAnswer = open(Kind::PROPOSAL, &sealed)?;
+            crate::status::restore_all(answer.message_mut(), &messages);
+            match answer {
                 SecurityAnswer::Refused(refusal) => Err(refusal.into()),
                 answer => Ok(answer),
             }

@@ -12,6 +12,7 @@ use openraft::{Instant as _, RaftMetrics, ReadPolicy};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status as GrpcStatus, Streaming};
+use weft_message::message;
 use weft_proto::grpc::metadata as grpc;
 use weft_proto::id::IncarnationId;
 use weft_security::unix_now;
@@ -103,14 +104,13 @@ impl ClientService {
         if command.raises_level() {
             return Ok(Ok(Reply::Refused(Refusal::Invalid {
                 field: "command".to_owned(),
-                reason: "only the leader proposes a level; run `weft upgrade finish`".to_owned(),
+                reason: message!("only the leader proposes a level; run `weft upgrade finish`"),
             })));
         }
         if matches!(command, Command::Record(_)) {
             return Ok(Ok(Reply::Refused(Refusal::Invalid {
                 field: "command".to_owned(),
-                reason: "only the leader stamps a command for the history; send it without a stamp"
-                    .to_owned(),
+                reason: "only the leader stamps a command for the history; send it without a stamp".into(),
             })));
         }
         let check_running = || self.shared.read(|state| state.map.check_not_shut_down(&command));
@@ -437,11 +437,19 @@ impl grpc::metadata_server::Metadata for ClientService {
             }
             Err(redirected) => Err(redirected),
         };
+        let mut messages = Vec::new();
         let result = match written {
-            Ok(reply) => grpc::propose_reply::Result::Reply(envelope::seal(Kind::PROPOSAL, &reply?)),
+            Ok(reply) => {
+                let mut reply = reply?;
+                messages = crate::status::encode_all(reply.messages_mut());
+                grpc::propose_reply::Result::Reply(envelope::seal(Kind::PROPOSAL, &reply))
+            }
             Err(redirected) => grpc::propose_reply::Result::Redirect(self.redirect(redirected, hearsay)),
         };
-        Ok(Response::new(grpc::ProposeReply { result: Some(result) }))
+        Ok(Response::new(grpc::ProposeReply {
+            result: Some(result),
+            messages,
+        }))
     }
 
     async fn query(

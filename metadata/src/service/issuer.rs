@@ -42,7 +42,7 @@ impl From<weft_security::Error> for ServiceError {
     fn from(error: weft_security::Error) -> Self {
         Self::Refused(Refusal::Invalid {
             field: "certificate".to_owned(),
-            reason: error.to_string(),
+            reason: error.to_string().into(),
         })
     }
 }

@@ -52,7 +52,7 @@ pub(super) fn check_proposal(
     };
     match access {
         Access::Peer(peer) if may(peer) => Ok(()),
-        _ => access.require(|_| false, &format!("propose {}", name_of(proposed))),
+        _ => access.require_call(|_| false, format!("propose {}", name_of(proposed))),
     }
 }
 

@@ -153,6 +153,7 @@ impl grpc::security_server::Security for ClientService {
             checked.map_err(|denial| origin.refuse(&denial))
         };
         checked(false)?;
+        let mut messages = Vec::new();
         let result = match self.ensure_leader().await {
             Err(redirected) => grpc::propose_reply::Result::Redirect(self.redirect(redirected, hearsay)),
             Ok(()) => {
@@ -161,14 +162,18 @@ impl grpc::security_server::Security for ClientService {
                     raft: self.raft.clone(),
                     shared: self.shared.clone(),
                 };
-                let answer = match issuer.perform(request, &origin.access, actor).await {
+                let mut answer = match issuer.perform(request, &origin.access, actor).await {
                     Ok(answer) => answer,
                     Err(ServiceError::Refused(refusal)) => SecurityAnswer::Refused(refusal),
                     Err(error) => return Err(Status::unavailable(error.to_string())),
                 };
+                messages = crate::status::encode_all(answer.message_mut());
                 grpc::propose_reply::Result::Reply(envelope::seal(Kind::PROPOSAL, &answer))
             }
         };
-        Ok(Response::new(grpc::ProposeReply { result: Some(result) }))
+        Ok(Response::new(grpc::ProposeReply {
+            result: Some(result),
+            messages,
+        }))
     }
 }

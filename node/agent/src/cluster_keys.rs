@@ -100,7 +100,7 @@ impl ClusterKeys {
                 found.mode() & others == 0,
                 "other users can read encryption.key_file, whose mode is {:04o}; run `chmod 600 {}` on that server",
                 found.mode() & 0o777,
-                weft_state::names::shell_word(&file.to_string_lossy())
+                weft_message::shell_word(&file.to_string_lossy())
             );
         }
         Ok(())

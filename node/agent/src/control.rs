@@ -33,6 +33,7 @@ use weft_common::data_thread::{DataThread, ThreadOptions};
 use weft_common::process::raise_file_limit;
 use weft_common::signals::{SIGINT, Signals};
 use weft_common::{supervisor, systemd};
+use weft_message::Message;
 use weft_metadata::client::{ClientError, MetadataClient};
 use weft_metadata::service::{self, MetadataService};
 use weft_proto::grpc::admin::admin_server::AdminServer;
@@ -694,7 +695,7 @@ fn admin_error(error: anyhow::Error) -> AdminError {
         error.downcast_ref::<ClientError>(),
         Some(ClientError::Unavailable { .. })
     );
-    let message = format!("{error:#}");
+    let message = Message::of_error(error.as_ref());
     if unavailable {
         AdminError::Unavailable(message)
     } else {

@@ -83,6 +83,9 @@ pub(crate) struct Cli {
     #[arg(long, global = true)]
     pub(crate) json: bool,
 
+    /// The words that select `command`, such as `volume create`.
+    #[arg(skip)]
+    pub(crate) operation: String,
     #[command(subcommand)]
     pub(crate) command: Command,
 }

@@ -9,11 +9,11 @@ use weft_client::qemu::{self, Drive};
 use weft_client::{
     Authentication, Detachment, GuestSpec, HostAttachment, HostSpec, ProofKind, Reference, libvirt, parse,
 };
+use weft_message::shell_word;
 use weft_proto::fabrics::TransportType;
 use weft_proto::nqn;
 use weft_proto::tcp::Digests;
 use weft_state::hosts::Network;
-use weft_state::names::shell_word;
 use weft_state::secrets::Holder;
 
 use super::adapter::{CONTROL_SOCKET, socket_of};

@@ -5,6 +5,7 @@ use std::io::IsTerminal as _;
 use std::path::PathBuf;
 
 use weft_client::{Client, CredentialStore, Error};
+use weft_message::Reason;
 use weft_security::{BootstrapSecret, files};
 
 /// How often the operator is asked for one agent's secret.
@@ -56,7 +57,10 @@ impl Secrets {
 
     /// Adds a secret for the agent that `error` names, so that the request can be repeated. Otherwise returns `error`.
     pub(super) fn remedy(&mut self, error: Error) -> Result<(), Error> {
-        let secret = error.lacks_secret_of().and_then(|agent| self.next_secret(agent));
+        let secret = match error.reason() {
+            Reason::NeedsBootstrapSecret { address } => self.next_secret(address),
+            _ => None,
+        };
         self.client = self.client.clone().with_bootstrap_secret(secret.ok_or(error)?);
         Ok(())
     }

@@ -1,8 +1,9 @@
 //! `weft events`.
 
 use clap::Args;
+use weft_client::Event;
 use weft_client::EventQuery;
-use weft_state::events::{EVENTS_MAX, Event};
+use weft_state::events::EVENTS_MAX;
 
 use super::exit::Exit;
 use super::output::{self, timestamp};

@@ -49,8 +49,11 @@ impl Invocation {
     #[must_use]
     pub fn parse() -> Self {
         let mut command = crate::help::command();
-        let parsed = Cli::from_arg_matches(&command.get_matches_mut());
-        let cli = parsed.unwrap_or_else(|error| error.format(&mut command).exit());
+        let matches = command.get_matches_mut();
+        let parsed = Cli::from_arg_matches(&matches);
+        let mut cli = parsed.unwrap_or_else(|error| error.format(&mut command).exit());
+        let subcommands = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
+        cli.operation = Vec::from_iter(subcommands.map(|(name, _)| name)).join(" ");
         let json = cli.json;
         match cli.command {
             Command::Agent {

@@ -20,6 +20,7 @@ mod drain;
 mod drive;
 mod events;
 mod exit;
+mod failure;
 mod filter;
 mod health;
 mod help;
@@ -65,6 +66,7 @@ pub use args::DemoArgs;
 use args::{Cli, Command};
 pub use bench::{BenchArgs, BenchMapArgs, BenchStage};
 pub use exit::Exit;
+use failure::Failure;
 pub use invocation::{ClientCommand, Invocation};
 use output::Output;
 pub use output::print_all;
@@ -78,7 +80,7 @@ async fn run(cli: Cli) -> u8 {
         }
         (Ok(session), command) => {
             let result = session.run(command).await;
-            if !matches!(result, Err(Failure::Error(..))) {
+            if matches!(result, Ok(()) | Err(Failure::Verdict(_))) {
                 if session.credentials.is_renewal_due(&session.client) {
                     session.renew_credential().await;
                 }
@@ -88,46 +90,14 @@ async fn run(cli: Cli) -> u8 {
         }
         (Err(failure), _) => Err(failure),
     };
-    let (exit, message) = match result {
-        Ok(()) => return Exit::Success.code(),
-        Err(Failure::Verdict(code)) => return code,
-        Err(Failure::Error(exit, message)) => (exit, message),
-    };
-    // With --json, the error also goes to standard output.
-    output.one(&serde_json::json!({ "error": message }), |_| String::new());
-    eprintln!("weft: {message}");
-    exit.code()
+    result.map_or_else(
+        |failure| failure.report(output, &cli.operation),
+        |()| Exit::Success.code(),
+    )
 }
 
 /// The outcome of a command.
 type Result<T, E = Failure> = std::result::Result<T, E>;
-
-/// Why a command does not exit with 0.
-#[derive(Debug)]
-enum Failure {
-    /// An error that has not been printed yet.
-    Error(Exit, String),
-    /// The command has printed its result, and this exit code is part of it.
-    Verdict(u8),
-}
-
-impl From<weft_client::Error> for Failure {
-    fn from(error: weft_client::Error) -> Self {
-        Self::Error(error.kind().into(), error.to_string())
-    }
-}
-
-impl From<anyhow::Error> for Failure {
-    fn from(error: anyhow::Error) -> Self {
-        Self::Error(Exit::Failed, weft_proto::nqn::escape(&format!("{error:#}")))
-    }
-}
-
-impl From<weft_security::Error> for Failure {
-    fn from(error: weft_security::Error) -> Self {
-        weft_client::Error::from(error).into()
-    }
-}
 
 /// The state of one invocation: the cluster to call and the output format.
 struct Session {

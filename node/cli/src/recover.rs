@@ -177,12 +177,12 @@ pub(super) async fn run(
         .transpose()?;
     let name = format!("{}-generation{}.pem", plan.cluster.id, plan.cluster.generation);
     let credential = directory.map(|directory| directory.join(name));
-    let resumable = |error: recover::Error| match Failure::from(error) {
-        Failure::Error(exit, message) => Failure::Error(
+    let resumable = |error: recover::Error| match Failure::from(error).error() {
+        Ok((exit, message)) => Failure::Error(
             exit,
             format!("{message}; no data is lost: run `weft recover` again"),
         ),
-        verdict => verdict,
+        Err(code) => Failure::Verdict(code),
     };
     let drives = site.drive_uuids();
     if site.stop_agents().await.map_err(resumable)? || site.drive_uuids() != drives {

@@ -121,7 +121,7 @@ fn command_reference() -> String {
     }
 
     page += "\n## Exit codes\n\n\
-             Errors go to standard error. With `--json`, a failed request also prints `{\"error\":\"MESSAGE\"}` to \
+             Errors go to standard error. With `--json`, a failed request also prints an [error with a code](errors.md) to \
              standard output.\n\n\
              | code | meaning |\n|--:|---|\n";
     for (exit, meaning) in Exit::ALL {

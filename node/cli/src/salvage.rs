@@ -5,6 +5,7 @@ use std::io::IsTerminal as _;
 use clap::Args;
 use weft_client::{PendingSalvage, SalvageReport, format_bytes, format_count, format_names};
 use weft_common::signals::Signals;
+use weft_message::Message;
 use weft_state::map::Volume;
 use weft_state::salvage::Loss;
 
@@ -53,7 +54,10 @@ impl Session {
             return Ok(());
         }
         if !obstacles.is_empty() {
-            return Err(Failure::Error(Exit::Refused, obstacles.join("; also, ")));
+            return Err(Failure::Error(
+                Exit::Refused,
+                Message::join(obstacles, &"; also, ".into()).into(),
+            ));
         }
         if !args.yes {
             self.confirm_salvage(name).await?;

@@ -9,6 +9,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::Instant;
 use weft_client::{format_bytes, format_duration};
 use weft_common::signals::Signals;
+use weft_message::Reason;
 
 use super::exit::Exit;
 use super::output::Output;
@@ -104,7 +105,7 @@ impl Wait {
     pub(super) async fn poll<T>(&mut self, look: impl AsyncFn() -> weft_client::Result<T>) -> Result<T> {
         loop {
             match self.poll_once(look()).await {
-                Err(Failure::Error(Exit::Unreachable, message)) => {
+                Err(failure) if let Ok((Exit::Unreachable, message)) = failure.error() => {
                     self.set_blocked(Some(format!("waiting for the cluster: {message}")));
                 }
                 result => return result,
@@ -144,7 +145,9 @@ impl Wait {
             self.work
         );
         message.extend(self.blocked.iter().map(|reason| format!("; {reason}")));
-        Failure::Error(Exit::Refused, message)
+        weft_client::Error::refused(message)
+            .because(Reason::InProgress)
+            .into()
     }
 
     /// Updates the progress bar or prints a line. With JSON output it only reports a standstill, on standard error.

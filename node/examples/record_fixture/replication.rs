@@ -103,7 +103,7 @@ pub(crate) fn commands(primary: &Volume, new: NewVolume, replica: VolumeId) -> V
         C::Report {
             group: group(),
             request: 1,
-            outcome: Outcome::Failed("peer north: no reply".to_owned()),
+            outcome: Outcome::Failed("peer north: no reply".into()),
         },
     ]
 }

@@ -1,5 +1,6 @@
 //! How much of a pool's free space a band, a replacement chunk or a new volume may take.
 
+use weft_message::{Reason, message};
 use weft_proto::band::{BandPurpose, ChunkSize, Geometry, Tier};
 use weft_proto::id::DriveId;
 use weft_proto::units::{MIB, format_bytes};
@@ -240,11 +241,11 @@ impl ClusterState {
         self.check_room_for_bands(pool, geometry)?;
         let name = &pool.name;
         if (1..=self.volume_sums(pool).usage.stored_bytes).contains(&pool.quota_bytes) {
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Conflict(message!(
                 "pool {name} is full: it has reached its quota of {}; raise that with `weft pool set {name} --quota`, or \
                  delete data",
                 format_bytes(pool.quota_bytes)
-            )));
+            ).because(Reason::NoRoom { pool: Some(name.clone()) })));
         }
         Ok(())
     }
@@ -262,11 +263,11 @@ impl ClusterState {
             FILL_ADMITTED,
             needed_mib + usage.guaranteed_mib(FILL_ADMITTED),
         ) {
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Conflict(message!(
                 "pool {name} is full: even an empty volume needs {} on its drives; add drives, or delete volumes or \
                  snapshots",
                 format_bytes(needed_mib * MIB)
-            )));
+            ).because(Reason::NoRoom { pool: Some(name.clone()) })));
         }
         Ok(())
     }

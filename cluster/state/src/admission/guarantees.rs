@@ -1,5 +1,6 @@
 //! Space that a pool sets aside for single volumes (`docs/design/capacity.md`, "Guarantees"). Level 9.
 
+use weft_message::{Reason, message};
 use weft_proto::band::Geometry;
 use weft_proto::nqn::Nqn;
 use weft_proto::space::{Admission, Pressure};
@@ -102,12 +103,12 @@ impl ClusterState {
         if bytes == 0 || self.can_set_aside(pool, bytes, geometry.raw_bytes(bytes), FILL_BY_COPIES) {
             return Ok(());
         }
-        Err(Refusal::Conflict(format!(
+        Err(Refusal::Conflict(message!(
             "pool {} has no room to guarantee {} to volume {name}: a guarantee must leave about 5 % of the capacity and fit \
              the quota; see `weft status`, and add drives, delete data, or do without the guarantee",
             pool.name,
             format_bytes(bytes)
-        )))
+        ).because(Reason::NoRoom { pool: Some(pool.name.clone()) })))
     }
 
     /// Checks that `volume` may become `changed`, which differs in its guarantee, size, erasure code or pool.
@@ -141,7 +142,7 @@ impl ClusterState {
         let mut attached = volume.clone();
         attached.allowed_hosts.insert(host.clone());
         self.check_changed_guarantee(volume, &attached).map_err(|_| {
-            Refusal::Conflict(format!(
+            Refusal::Conflict(message!(
                 "volume {0} is being exported, and its pool has no room to guarantee writes meanwhile; wait for the export, \
                  end it, or run `weft volume set {0} --guarantee=false`",
                 volume.name
@@ -187,13 +188,13 @@ impl ClusterState {
             raw_bytes += volume.geometry.raw_bytes(added_bytes);
             let pool = &self.map.pools[&volume.pool];
             if !self.can_set_aside(pool, bytes, raw_bytes, FILL_ADMITTED) {
-                return Err(Refusal::Conflict(format!(
+                return Err(Refusal::Conflict(message!(
                     "pool {} has no room for a snapshot of volume {1}, which is guaranteed {2} beside its snapshots; add \
                      drives, delete data, or run `weft volume set {1} --guarantee=false`",
                     pool.name,
                     volume.name,
                     format_bytes(volume.size_bytes)
-                )));
+                ).because(Reason::NoRoom { pool: Some(pool.name.clone()) })));
             }
         }
         Ok(())

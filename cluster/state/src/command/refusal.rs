@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use weft_message::{Message, Reason, message};
 use weft_proto::band::Geometry;
 use weft_proto::id::{BandId, ClusterId, DriveId, DriveUuid, Epoch, IncarnationId, NodeId, PoolId, VolumeId};
 
 use crate::level::Level;
-use crate::map::{CLUSTER_NODES_MAX, NODES_MAX};
+use crate::map::CLUSTER_NODES_MAX;
 
 /// Why the state rejects a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -24,16 +25,13 @@ pub enum Refusal {
         /// The field with the invalid value.
         field: String,
         /// What would be accepted.
-        reason: String,
+        reason: Message,
     },
     /// Another object of the same kind has this name.
     #[error("the name `{0}` is taken")]
     NameTaken(String),
     /// The cluster has its maximum number of nodes.
-    #[error(
-        "the cluster has as many nodes as it can have: {NODES_MAX} below level 6, and {CLUSTER_NODES_MAX} from then on; \
-         remove an unused node with `weft node remove`"
-    )]
+    #[error("the cluster has as many nodes as it can have, {CLUSTER_NODES_MAX}")]
     TooManyNodes,
     /// A drive with this label is already part of the cluster.
     #[error("drive {uuid} is already part of the cluster as {drive}")]
@@ -234,9 +232,7 @@ pub enum Refusal {
     #[error("a batch cannot hold another")]
     NestedBatch,
     /// The command needs a level that the cluster has not reached.
-    #[error(
-        "this needs cluster level {needed}, and the cluster is at level {current}; upgrade every agent, then run `weft upgrade finish`"
-    )]
+    #[error("this needs cluster level {needed}, and the cluster is at level {current}")]
     NeedsLevel {
         /// The feature's level.
         needed: Level,
@@ -244,7 +240,7 @@ pub enum Refusal {
         current: Level,
     },
     /// The level cannot rise yet.
-    #[error("{} nodes are down or do not support level {level}; `weft upgrade status` names them", nodes.len())]
+    #[error("{} nodes are down or do not support level {level}", nodes.len())]
     NodesNotUpgraded {
         /// The level that was asked for.
         level: Level,
@@ -252,9 +248,7 @@ pub enum Refusal {
         nodes: Vec<NodeId>,
     },
     /// A drain would leave a volume too few failure domains.
-    #[error(
-        "volume {volume} needs {needed} failure domains for {geometry}, and {available} would remain; add a node or drive first and wait until the drive is online, or narrow the volume with `weft volume set --ec`"
-    )]
+    #[error("volume {volume} needs {needed} failure domains for {geometry}, and {available} would remain")]
     NoSpareDomain {
         /// The volume's name.
         volume: String,
@@ -288,7 +282,7 @@ pub enum Refusal {
     /// The command conflicts with the state, for example with a volume's data services. The message gives the remedy.
     /// Level 5.
     #[error("{0}")]
-    Conflict(String),
+    Conflict(Message),
     /// The drive has room, but not within its scan set. The owner asks for a new set, and tries again. Level 7.
     #[error("the scan set of {drive} has no {needed_mib} MiB of free space left")]
     AwaitsScanSet {
@@ -304,4 +298,44 @@ pub enum Refusal {
 
 fn suggestion(fits: Option<Geometry>) -> String {
     fits.map_or_else(String::new, |geometry| format!("; {geometry} would fit"))
+}
+
+impl Refusal {
+    /// Returns the message that the refusal carries, if it has one.
+    pub fn message_mut(&mut self) -> Option<&mut Message> {
+        match self {
+            Self::Conflict(message) | Self::Invalid { reason: message, .. } => Some(message),
+            _ => None,
+        }
+    }
+}
+
+/// The refusal with its advice and its cause. Objects that the refusal knows by their IDs are named by them.
+impl From<Refusal> for Message {
+    fn from(refusal: Refusal) -> Self {
+        match &refusal {
+            Refusal::Conflict(message) => message.clone(),
+            Refusal::Invalid { field, reason } => message!("invalid {field}: {reason}"),
+            Refusal::TooManyNodes => message!("{refusal}; remove an unused node with `weft node remove`"),
+            Refusal::NodesNotUpgraded { .. } => message!("{refusal}; `weft upgrade status` names them"),
+            Refusal::NeedsLevel { needed, current } => {
+                let message = message!("{refusal}; upgrade every agent, then run `weft upgrade finish`");
+                message.because(Reason::NeedsLevel {
+                    needed: needed.0,
+                    current: current.0,
+                })
+            }
+            &Refusal::NoSpareDomain { needed, available, .. } => message!(
+                "{refusal}; add a node or drive first and wait until the drive is online, or narrow the volume with \
+                 `weft volume set --ec`"
+            )
+            .because(Reason::TooFewDomains { needed, available }),
+            &Refusal::TooFewDomains { needed, available, .. } => {
+                message!("{refusal}").because(Reason::TooFewDomains { needed, available })
+            }
+            Refusal::NameTaken(name) => message!("{refusal}").because(Reason::NameTaken { name: name.clone() }),
+            Refusal::NoSpace { .. } => message!("{refusal}").because(Reason::NoRoom { pool: None }),
+            _ => message!("{refusal}"),
+        }
+    }
 }

@@ -131,7 +131,10 @@ impl Head {
         let mut drafts = Vec::new();
         if old.health != new.health {
             let predicate = format!("is {}; it was {}", new.health, old.health);
-            drafts.push(draft("volume_health_changed", &predicate));
+            drafts.push(Draft {
+                health: Some(new.health),
+                ..draft("volume_health_changed", &predicate)
+            });
         }
         match (old.rebuilding, new.rebuilding) {
             (false, true) => drafts.push(draft("rebuild_started", "has data to rebuild")),

@@ -58,6 +58,8 @@ fn a_deletion_names_the_volume_and_the_actor_once() {
     let mut cluster = cluster();
     let delete = Command::DeleteVolume { volume: VOLUME };
     let expected = Event {
+        noun: Some("volume".to_owned()),
+        health: None,
         sequence: 1,
         time: 1000,
         kind: "volume_deleted".into(),

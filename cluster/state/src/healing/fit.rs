@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use weft_message::{Reason, message};
 use weft_placement::depth_mib;
 use weft_proto::band::{Band, Geometry};
 use weft_proto::id::DriveId;
@@ -171,13 +172,13 @@ impl ClusterState {
                 (geometry.raw_bytes(bytes) / MIB * 100 / FILL_BY_COPIES).saturating_sub(present_mib);
         }
         if (1..stored_bytes).contains(&pool.quota_bytes) {
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Conflict(message!(
                 "pool {0} would store {1} with volume {2}, and has a quota of {3}; raise that with `weft pool set {0} --quota`",
                 pool.name,
                 format_bytes(stored_bytes),
                 volume.name,
                 format_bytes(pool.quota_bytes)
-            )));
+            ).because(Reason::NoRoom { pool: Some(pool.name.clone()) })));
         }
         self.check_room(pool, &capacities, geometry, needed_mib)
     }
@@ -206,7 +207,7 @@ impl ClusterState {
         let exceeds_quota =
             (1..self.volume_sums(pool).usage.stored_bytes + bytes).contains(&pool.quota_bytes);
         if exceeds_quota || self.check_room(pool, &capacities, geometry, needed_mib).is_err() {
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Conflict(message!(
                 "the volumes of pool {} share {}, and the pool has no room for their own copies; {} first",
                 pool.name,
                 format_bytes(bytes),
@@ -215,7 +216,7 @@ impl ClusterState {
                 } else {
                     "add drives or delete data"
                 }
-            )));
+            ).because(Reason::NoRoom { pool: Some(pool.name.clone()) })));
         }
         Ok(())
     }
@@ -259,7 +260,7 @@ impl ClusterState {
         }
         for (volume, geometry) in self.deciding_geometries(old) {
             let capacities = self.full_width_capacities(new, geometry).map_err(|_| {
-                Refusal::Conflict(format!(
+                Refusal::Conflict(message!(
                     "volume {} is {geometry}, and too few drives of class {} are in service for that; add some, or move or \
                      re-encode the volume first",
                     volume.name,

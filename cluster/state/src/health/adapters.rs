@@ -1,5 +1,7 @@
 //! The check of managed adapters.
 
+use weft_message::message;
+
 use super::check::{Code, Severity};
 use super::findings::Findings;
 use crate::ClusterMap;
@@ -16,13 +18,13 @@ pub(super) fn check(map: &ClusterMap, reports: &Reports, found: &mut Findings) {
         };
         let step = match symptom {
             Symptom::Refused => {
-                format!("start adapter {name} on its server, with --manage-listen at that address")
+                message!("start adapter {name} on its server, with --manage-listen at that address")
             }
-            _ => format!(
+            _ => message!(
                 "check that the server of adapter {name} runs, and that the nodes may connect to that address"
             ),
         };
-        let action = format!("{step}; if the adapter is gone for good, run `weft adapter remove {name}`");
+        let action = message!("{step}; if the adapter is gone for good, run `weft adapter remove {name}`");
         let detail = format!("{}: {symptom}", adapter.address);
         found.add(Code::AdapterDown, Severity::Warning, name, &detail, &action);
     }

@@ -1,5 +1,7 @@
 //! The checks of scheduled backups.
 
+use weft_message::message;
+
 use super::check::{Code, Severity};
 use super::findings::Findings;
 use crate::ClusterMap;
@@ -33,7 +35,7 @@ pub(super) fn check(map: &ClusterMap, reports: &Reports, unix_now: u64, found: &
     for volume in map.volumes_whose_backups_stopped() {
         let name = &volume.name;
         let former = Vec::from_iter(volume.services.expected_backups.iter().map(String::as_str));
-        let action = format!(
+        let action = message!(
             "add a schedule with `weft backup schedule set {name}`, or do without backups: `weft backup schedule remove \
              {name} --repository {}`",
             former[0]
@@ -65,7 +67,7 @@ pub(super) fn check(map: &ClusterMap, reports: &Reports, unix_now: u64, found: &
                 .repositories
                 .get(repository)
                 .and_then(|status| map.nodes.get(&status.runner?));
-            let action = format!(
+            let action = message!(
                 "see `weft backup schedule list`; check that {} can write to the repository at its usual speed, and only if \
                  so, choose a longer interval",
                 runner.map_or("a node", |node| &node.name)
@@ -75,7 +77,7 @@ pub(super) fn check(map: &ClusterMap, reports: &Reports, unix_now: u64, found: &
                 .because(failing());
         }
         if let Some(damage) = &status.damage {
-            let action = &format!(
+            let action = &message!(
                 "check the repository's disk; the next backup repairs what the volume still has, and \
                  `weft backup prune {name}@BACKUP --repository LOCATION` deletes a backup that stays damaged"
             );

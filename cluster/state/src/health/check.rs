@@ -2,6 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_message::{Message, message, Part};
 
 /// Most names in [`Check::subjects`].
 pub const SUBJECTS_MAX: usize = 100;
@@ -43,6 +44,15 @@ pub struct Check {
     pub message: String,
     /// What to do. Its commands name the first subject.
     pub action: String,
+    /// The action as data, which a front end renders in its own terms.
+    #[serde(default)]
+    pub advice: Vec<Part>,
+    /// The message without the names.
+    #[serde(default)]
+    pub summary: String,
+    /// What was found about each of the first few subjects. An entry may be empty.
+    #[serde(default)]
+    pub details: Vec<String>,
     /// Names of the affected objects, at most [`SUBJECTS_MAX`].
     #[serde(default)]
     pub subjects: Vec<String>,
@@ -55,19 +65,34 @@ pub struct Check {
 }
 
 impl Check {
-    /// Returns the check for a cluster whose leader cannot be found.
+    /// Returns a check without subjects.
     #[must_use]
-    pub fn no_leader() -> Self {
+    pub fn new(code: &str, severity: Severity, message: &str, action: &Message) -> Self {
         Self {
-            code: Code::NoLeader.label().to_owned(),
-            severity: Severity::Error,
-            message: Code::NoLeader.summary().to_owned(),
-            action: "start the agents of the voters that are down, or repair the network between them"
-                .to_owned(),
+            code: code.to_owned(),
+            severity,
+            message: message.to_owned(),
+            action: action.as_str().to_owned(),
+            advice: action.parts().to_vec(),
+            summary: message.to_owned(),
+            details: Vec::new(),
             subjects: Vec::new(),
             count: 1,
             causes: Vec::new(),
         }
+    }
+
+    /// Returns the check for a cluster whose leader cannot be found.
+    #[must_use]
+    pub fn no_leader() -> Self {
+        let action =
+            message!("start the agents of the voters that are down, or repair the network between them");
+        Self::new(
+            Code::NoLeader.label(),
+            Severity::Error,
+            Code::NoLeader.summary(),
+            &action,
+        )
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_message::{Message, message};
 use weft_proto::id::{PoolId, VolumeId};
 use weft_proto::space::Admission;
 use weft_proto::units::format_bytes;
@@ -18,9 +19,13 @@ use crate::map::{Pool, Volume};
 use crate::services::Obstacle;
 
 /// Only Weft writes to a store, so its damage goes with it.
-pub(super) const STORE_DAMAGE_ACTION: &str = "export each volume that shares its blocks to find those that cannot be \
-     read, rewrite them from a backup, and delete its older snapshots; then \
-     turn the pool's --dedup off, run `weft dedup status --wait`, and turn it on";
+pub(super) fn store_damage_action() -> Message {
+    message!(
+        "export each volume that shares its blocks to find those that cannot be read, rewrite them from a backup, and \
+         delete its older snapshots; then run `weft pool set POOL --dedup off` and `weft dedup status --wait`, and turn \
+         de-duplication on again"
+    )
+}
 
 /// What de-duplication saves in one pool. All sizes are without parity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -49,9 +54,9 @@ pub(super) fn check_members(
             .and_modify(|status| status.shared_bytes = shared_bytes.unwrap_or(0));
         if let Some(obstacle) = sharing.obstacle {
             let action = match obstacle {
-                Obstacle::NoRoom => "add drives (`weft drive add`), or delete or trim data",
+                Obstacle::NoRoom => message!("add drives (`weft drive add`), or delete or trim data"),
                 Obstacle::LostBlocks => {
-                    "restore the volume from a backup, or overwrite the blocks that cannot be read"
+                    message!("restore the volume from a backup, or overwrite the blocks that cannot be read")
                 }
             };
             found.add(
@@ -100,7 +105,7 @@ pub(super) fn assess_all(
             .filter_map(|store| store.services.store.as_ref()?.last);
         if pool.dedup && passes.any(|pass| pass.lacked_room) {
             let detail = "the last pass had no room to copy duplicates into the store";
-            let action = &format!(
+            let action = &message!(
                 "add drives (`weft drive add`), or delete or trim data; then run `weft dedup start {}`",
                 pool.name
             );
@@ -108,7 +113,7 @@ pub(super) fn assess_all(
         }
         let is_short = pool.tight || pool.pressure.admission != Admission::Open;
         if stores.is_empty() && is_short && state.volumes_of(pool).any(|volume| state.map.may_share(volume)) {
-            let action = "add drives (`weft drive add`), or delete or trim data";
+            let action = message!("add drives (`weft drive add`), or delete or trim data");
             found.add(
                 Code::DedupStalled,
                 Severity::Note,
@@ -137,8 +142,9 @@ fn check_room(pool: &Pool, savings: Savings, capacity: &PoolCapacity, found: &mu
             format_bytes(savings.shared_bytes),
             format_bytes(capacity.free_bytes)
         );
-        let action =
-            "add drives (`weft drive add`) before hosts rewrite their data, as when they encrypt their disks";
+        let action = message!(
+            "add drives (`weft drive add`) before hosts rewrite their data, as when they encrypt their disks"
+        );
         found.add(Code::SharedOvercommitted, severity, &pool.name, &detail, action);
     }
 }

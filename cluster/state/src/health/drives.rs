@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weft_message::message;
 use weft_proto::id::DriveId;
 use weft_proto::units::{MIB, format_bytes};
 
@@ -47,7 +48,8 @@ pub(super) fn check(outage: Outage<'_>, reports: &Reports, found: &mut Findings)
             continue;
         }
         if map.is_outdated(drive) {
-            let action = "stop no other node until `weft scrub status` shows that the scrubs have finished";
+            let action =
+                message!("stop no other node until `weft scrub status` shows that the scrubs have finished");
             found.add(Code::DriveOutdated, Severity::Warning, name, "", action);
         }
         if let Some(nodes) = cut_off.get(&drive.id) {
@@ -67,14 +69,14 @@ pub(super) fn check(outage: Outage<'_>, reports: &Reports, found: &mut Findings)
             .values()
             .any(|report| report.drives.refusing.contains(&drive.id))
         {
-            let action = format!(
+            let action = message!(
                 "free the space behind a thin drive, or lift the write protection; to replace the drive, {}",
                 outage.way_to_replace(drive)
             );
             found.add(Code::DriveReadOnly, Severity::Warning, name, "", &action);
         }
         if drive.condition == DriveCondition::Slow {
-            let action = format!(
+            let action = message!(
                 "check the drive and its link; to replace the drive, {}",
                 outage.way_to_replace(drive)
             );
@@ -84,7 +86,7 @@ pub(super) fn check(outage: Outage<'_>, reports: &Reports, found: &mut Findings)
             .values()
             .find_map(|report| report.drives.smart_warnings.get(&drive.id))
         {
-            let action = format!(
+            let action = message!(
                 "check the drive with `nvme smart-log`; to replace the drive, {}",
                 outage.way_to_replace(drive)
             );
@@ -122,7 +124,7 @@ pub(super) fn check(outage: Outage<'_>, reports: &Reports, found: &mut Findings)
         let budget = map.policy.drive_error_budget;
         if budget > 0 && drive.errors > budget {
             let detail = format!("{} errors, {budget} allowed", drive.errors);
-            let action = format!("replace the drive: {}", outage.way_to_replace(drive));
+            let action = message!("replace the drive: {}", outage.way_to_replace(drive));
             found.add(Code::DriveErrors, Severity::Warning, name, &detail, &action);
         }
         check_leaving(drive, (outage.used_mib)(drive.id), found);
@@ -166,7 +168,7 @@ fn check_missing(outage: Outage<'_>, drive: &Drive, found: &mut Findings) {
     let next = outage.unless_it_returns("drive", name, &[drive]);
     let action = outage
         .advice_after_recovery(&[drive])
-        .unwrap_or(format!("{repair}; {next}"));
+        .unwrap_or(message!("{repair}; {next}"));
     found.add(code, Severity::Warning, name, detail, &action);
 }
 
@@ -174,16 +176,16 @@ fn check_leaving(drive: &Drive, used_mib: Option<u64>, found: &mut Findings) {
     let name = &drive.name;
     // The leader takes back its own mark as soon as the drive returns.
     if drive.out == Some(Origin::Operator) {
-        let action = format!(
+        let action = message!(
             "to use the drive again, run `weft drive in {name}`; otherwise run `weft drive remove {name}` once the drive is empty"
         );
         found.add(Code::DriveOut, Severity::Warning, name, "", &action);
     } else if drive.draining.is_some() && used_mib == Some(0) {
-        let action = format!("run `weft drive remove {name}`");
+        let action = message!("run `weft drive remove {name}`");
         found.add(Code::DriveDrained, Severity::Note, name, "", &action);
     } else if drive.draining.is_some() {
         let detail = used_mib.map(|mib| format!("{} left", format_bytes(mib * MIB)));
-        let action = "follow the drain with `weft rebuild watch`";
+        let action = message!("follow the drain with `weft rebuild watch`");
         found.add(
             Code::DriveDraining,
             Severity::Note,

@@ -3,10 +3,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::check::{Check, Code, NAMED_MAX, SUBJECTS_MAX, Severity};
+use weft_message::{Message, message};
 
-/// The start of the action of a check whose consequences leave no failure to spare.
-pub(super) const STOP_NOTHING: &str = "stop no other node; ";
+use super::check::{Check, Code, NAMED_MAX, SUBJECTS_MAX, Severity};
 
 /// Names a finding by its code and its subject.
 pub(super) type Cause = (Code, String);
@@ -17,7 +16,7 @@ pub(super) struct Finding {
     severity: Severity,
     subject: String,
     detail: String,
-    action: String,
+    action: Message,
     /// The findings that explain this finding, if they exist.
     causes: Vec<Cause>,
 }
@@ -73,10 +72,11 @@ impl Findings {
         severity: Severity,
         subject: &str,
         detail: &str,
-        action: &str,
+        action: impl Into<Message>,
     ) -> &mut Finding {
+        let action = action.into();
         debug_assert!(
-            !action.contains("`weft ") || Code::WITH_COMMANDS.contains(&code),
+            action.steps().next().is_none() || Code::WITH_COMMANDS.contains(&code),
             "{code:?} advises a command, so add it to Code::WITH_COMMANDS, and a test that follows the advice"
         );
         let causes = causes_of_the_same_subject(code).iter();
@@ -85,7 +85,7 @@ impl Findings {
             severity,
             subject: subject.to_owned(),
             detail: detail.to_owned(),
-            action: action.to_owned(),
+            action,
             causes: causes.map(|cause| (*cause, subject.to_owned())).collect(),
         })
     }
@@ -110,27 +110,25 @@ impl Findings {
             .iter()
             .map(|(key, findings)| (*key, direct_causes(findings, &found)));
         let direct = BTreeMap::from_iter(direct);
-        let mut checks: BTreeMap<Key, Check> = groups
-            .iter()
-            .map(|(key, findings)| (*key, check(findings)))
-            .collect();
-        for key @ (_, code) in groups.keys() {
-            let roots = root_causes(*key, &direct);
-            let is_last_straw = matches!(code, Code::VolumeCritical | Code::NoVoterToSpare);
-            for root in roots.iter().filter(|_| is_last_straw) {
-                if let Some(root) = checks
-                    .get_mut(root)
-                    .filter(|root| !root.action.starts_with(STOP_NOTHING))
-                {
-                    root.action.insert_str(0, STOP_NOTHING);
-                }
+        let roots = BTreeMap::from_iter(groups.keys().map(|key| (*key, root_causes(*key, &direct))));
+        // The checks that leave no failure to spare, themselves or through their consequences.
+        let mut last_straws = BTreeSet::<&Key>::new();
+        for (key @ (_, code), roots) in &roots {
+            if matches!(code, Code::VolumeCritical | Code::NoVoterToSpare) {
+                last_straws.extend(roots);
             }
-            if let Some(check) = checks.get_mut(key) {
-                check.causes = roots.iter().map(|(_, code)| code.label().to_owned()).collect();
-                check.causes.dedup();
-            }
+            last_straws.extend((*code == Code::VolumeCritical).then_some(key));
         }
-        checks.into_values().collect()
+        let checks = groups.iter().map(|(key, findings)| {
+            let mut check = check(findings, last_straws.contains(key));
+            check.causes = roots[key]
+                .iter()
+                .map(|(_, code)| code.label().to_owned())
+                .collect();
+            check.causes.dedup();
+            check
+        });
+        checks.collect()
     }
 }
 
@@ -142,7 +140,7 @@ fn key(finding: &Finding) -> Key {
 }
 
 /// Returns the check that consists of `findings`, with the action of the first finding.
-fn check(findings: &[&Finding]) -> Check {
+fn check(findings: &[&Finding], leaves_no_spare: bool) -> Check {
     let first = findings[0];
     let named = findings
         .iter()
@@ -156,14 +154,18 @@ fn check(findings: &[&Finding]) -> Check {
         message += &format!(" and {} more", findings.len() - NAMED_MAX);
     }
     let subjects = findings.iter().take(SUBJECTS_MAX);
+    let action = if leaves_no_spare {
+        message!("stop no other node; {}", first.action)
+    } else {
+        first.action.clone()
+    };
+    let details = findings.iter().take(NAMED_MAX);
     Check {
-        code: first.code.label().to_owned(),
-        severity: first.severity,
-        message,
-        action: first.action.clone(),
+        summary: first.code.summary().to_owned(),
         subjects: subjects.map(|finding| finding.subject.clone()).collect(),
+        details: details.map(|finding| finding.detail.clone()).collect(),
         count: findings.len(),
-        causes: Vec::new(),
+        ..Check::new(first.code.label(), first.severity, &message, &action)
     }
 }
 

@@ -1,5 +1,6 @@
 //! The checks of nodes that are half alive, and of the links between nodes.
 
+use weft_message::message;
 use weft_proto::id::NodeId;
 
 use super::check::{Code, Severity, format_seconds};
@@ -33,7 +34,7 @@ pub(super) fn check(map: &ClusterMap, reports: &Reports, found: &mut Findings) {
             found.add(Code::NodeUnreachable, severity, name, &detail, &action);
         }
         if node.fitness.is_flapping() {
-            let action = format!(
+            let action = message!(
                 "`weft events` says how {name} failed; if its CPUs are overloaded, raise `weft cluster set --stall-timeout`. \
                  The finding ends after {} without a failure, or with `weft node maintenance stop {name}`",
                 format_seconds(STEADY_TIME.as_secs())
@@ -90,7 +91,7 @@ fn check_stalls(map: &ClusterMap, name: &str, stalls: Stalls, found: &mut Findin
         stalls.count,
         stalls.longest_ms as f64 / 1000.0
     );
-    let action = format!(
+    let action = message!(
         "give the agent on {name} priority over the workloads, as `weft.slice` and the chart do, or move workloads away; its \
          volumes fail over at a stall of {}, which `weft cluster set --stall-timeout` changes",
         format_seconds(map.policy.stall_timeout().as_secs())

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use weft_message::{Message, message};
 use weft_proto::units::{MIB, format_bytes};
 
 use super::RaftView;
@@ -30,7 +31,7 @@ fn agent_runs(node: &Node, reports: &Reports) -> bool {
     links.any(Link::has_only_control)
 }
 
-fn advice_for_down(outage: Outage<'_>, node: &Node, reports: &Reports) -> String {
+fn advice_for_down(outage: Outage<'_>, node: &Node, reports: &Reports) -> Message {
     let name = &node.name;
     let drives = outage.map.drives_at(node);
     let runs = agent_runs(node, reports);
@@ -38,14 +39,14 @@ fn advice_for_down(outage: Outage<'_>, node: &Node, reports: &Reports) -> String
     let fault =
         first_fault(reports, node.id).filter(|fault| runs || fault.symptom == Symptom::LargeFramesLost);
     match fault {
-        Some(fault) => fault.advice(name),
+        Some(fault) => fault.advice(name).into(),
         None if let Some(advice) = outage.advice_after_recovery(&drives) => advice,
         None if node.maintenance_until.is_some() && !outage.is_needed(&drives) => {
-            format!(
+            message!(
                 "when the work is done, start the agent on {name} and run `weft node maintenance stop {name}`"
             )
         }
-        None => format!(
+        None => message!(
             "start the agent on {name}, or check its network if the agent runs; {}",
             outage.unless_it_returns("node", name, &drives)
         ),
@@ -63,7 +64,7 @@ pub(super) fn check_nodes(outage: Outage<'_>, reports: &Reports, unix_now: u64, 
         let mut action = advice_for_down(outage, node, reports);
         let others = Vec::from_iter(needed.iter().copied().filter(|name| *name != node.name));
         if !others.is_empty() {
-            action += &format!("; volumes also need the data on {}", list(others));
+            action += &message!("; volumes also need the data on {}", list(others));
         }
         let detail = if agent_runs(node, reports) {
             "its control port is open"
@@ -76,7 +77,7 @@ pub(super) fn check_nodes(outage: Outage<'_>, reports: &Reports, unix_now: u64, 
         let name = &node.name;
         if let Some(until) = node.maintenance_until {
             let detail = format!("{} left", format_seconds(until.saturating_sub(unix_now)));
-            let action = format!("when the work is done, run `weft node maintenance stop {name}`");
+            let action = message!("when the work is done, run `weft node maintenance stop {name}`");
             found.add(Code::NodeMaintenance, Severity::Warning, name, &detail, &action);
         }
     }
@@ -189,7 +190,7 @@ pub(super) fn check_releases(map: &ClusterMap, reports: &Reports, found: &mut Fi
         .flatten()
         .is_some_and(|supported| supported > map.level);
     if can_rise {
-        let action = "run `weft upgrade finish`; agents cannot be rolled back afterwards";
+        let action = message!("run `weft upgrade finish`; agents cannot be rolled back afterwards");
         let subject = format!("level {}", map.level);
         found.add(Code::UpgradeUnfinished, Severity::Warning, &subject, "", action);
     }
@@ -287,10 +288,10 @@ fn check_voter_count(map: &ClusterMap, raft: &RaftView, found: &mut Findings) {
     }
     // A small cluster cannot have more voters.
     let possible = if map.nodes.len() >= 3 { 3 } else { 1 };
-    let accept = format!("run `weft cluster set --voters {possible}`");
+    let accept = message!("run `weft cluster set --voters {possible}`");
     let servers = map.nodes.values().filter(|node| !node.witness);
     if map.nodes.len() == 2 && servers.count() == 2 && map.existing_volumes().next().is_some() {
-        let action = format!(
+        let action = message!(
             "join a third machine, which may be a small witness without drives (`weft join`, then `weft node witness`); to \
              accept the risk, {accept}"
         );
@@ -298,7 +299,7 @@ fn check_voter_count(map: &ClusterMap, raft: &RaftView, found: &mut Findings) {
             found.add(Code::NoTiebreaker, Severity::Warning, &voter.name, "", &action);
         }
     }
-    let action = format!("add nodes, or {accept}");
+    let action = message!("add nodes, or {accept}");
     let finding = found.add(Code::TooFewVoters, Severity::Note, &subject, "", &action);
     finding.because(missing_tiebreaker(map));
 }

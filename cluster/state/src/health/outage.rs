@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use weft_message::{Message, message};
 use weft_proto::band::Geometry;
 use weft_proto::id::DriveId;
 
@@ -13,8 +14,12 @@ use crate::map::{DomainLevel, Drive, DriveHome, DriveState, Node, NodeState, Ori
 use crate::rule::Limit;
 
 /// The only way to the data on a drive that `weft recover` did not find.
-pub(super) const RECOVER_AGAIN: &str = "start its server's agent with an empty data directory and run `weft recover` again, \
-                                        and do not add the drive with --force";
+pub(super) fn recover_again() -> Message {
+    message!(
+        "start its server's agent with an empty data directory and run `weft recover` again, and do not add the drive \
+         with --force"
+    )
+}
 
 /// What is known about the data on the drives that are missing.
 #[derive(Clone, Copy)]
@@ -28,11 +33,11 @@ pub(super) struct Outage<'a> {
 
 impl Outage<'_> {
     /// Says what to do about the absent `noun` (`node` or `drive`) called `name`, which has `drives`, unless it returns.
-    pub(super) fn unless_it_returns(self, noun: &str, name: &str, drives: &[&Drive]) -> String {
+    pub(super) fn unless_it_returns(self, noun: &str, name: &str, drives: &[&Drive]) -> Message {
         if self.is_needed(drives) {
             let is_out = drives.iter().any(|drive| drive.out == Some(Origin::Operator));
-            let undo = is_out.then(|| format!("run `weft {noun} in {name}`; "));
-            return format!(
+            let undo = is_out.then(|| message!("run `weft {noun} in {name}`; "));
+            return message!(
                 "{}volumes need the data on {name}, so do not erase, replace or remove the {noun}; if it is gone for \
                  good, salvage those volumes, as the manual's page on healing describes",
                 undo.unwrap_or_default()
@@ -44,55 +49,55 @@ impl Outage<'_> {
         } else {
             format!("if the {noun} is gone for good, ")
         };
-        let remove = format!("run `weft {noun} remove {name}`");
+        let remove = message!("run `weft {noun} remove {name}`");
         if self.is_empty(drives) {
-            return format!("{condition}{remove}");
+            return message!("{condition}{remove}");
         }
         let spare = self.map.missing_spare(drives);
         let step = match (spare, drives.iter().all(|drive| drive.is_leaving())) {
             (Some(spare), true) => spare,
-            (Some(spare), false) => format!("{spare}; then run `weft {noun} out {name}`"),
-            (None, true) => format!("follow the rebuild with `weft rebuild watch`, and then {remove}"),
+            (Some(spare), false) => message!("{spare}; then run `weft {noun} out {name}`"),
+            (None, true) => message!("follow the rebuild with `weft rebuild watch`, and then {remove}"),
             (None, false) => {
-                format!("run `weft {noun} out {name}`, and `weft {noun} remove {name}` after the rebuild")
+                message!("run `weft {noun} out {name}`, and `weft {noun} remove {name}` after the rebuild")
             }
         };
-        format!("{condition}{step}")
+        message!("{condition}{step}")
     }
 
     /// Says how to replace a `drive` that is in service.
-    pub(super) fn way_to_replace(self, drive: &Drive) -> String {
+    pub(super) fn way_to_replace(self, drive: &Drive) -> Message {
         let name = &drive.name;
-        let remove = format!("`weft drive remove {name}`");
+        let remove = message!("`weft drive remove {name}`");
         if drive.is_leaving() && self.is_empty(&[drive]) {
-            return format!("run {remove}");
+            return message!("run {remove}");
         }
         let drain = if drive.is_leaving() {
-            format!("follow the drain with `weft rebuild watch`, and then run {remove}")
+            message!("follow the drain with `weft rebuild watch`, and then run {remove}")
         } else {
-            format!("run `weft drive drain {name} --wait`, and then {remove}")
+            message!("run `weft drive drain {name} --wait`, and then {remove}")
         };
         match self.map.missing_spare(&[drive]) {
-            Some(spare) => format!("{spare}; then {drain}"),
+            Some(spare) => message!("{spare}; then {drain}"),
             None => drain,
         }
     }
 
     /// Returns the advice for `drives` if a recovery did not find them, and the cluster may lack their data.
-    pub(super) fn advice_after_recovery(self, drives: &[&Drive]) -> Option<String> {
+    pub(super) fn advice_after_recovery(self, drives: &[&Drive]) -> Option<Message> {
         let absent = drives
             .iter()
             .find(|drive| self.map.was_absent_at_recovery(drive.id))?;
         let name = &absent.name;
         (self.is_needed(drives) || self.map.awaits_absent_drives()).then(|| {
             let rebuild = match self.map.missing_spare(drives) {
-                _ if self.is_empty(drives) => String::new(),
-                Some(spare) => format!(" and the data is rebuilt; for the rebuild, {spare}"),
-                None => " and the data is rebuilt".to_owned(),
+                _ if self.is_empty(drives) => Message::default(),
+                Some(spare) => message!(" and the data is rebuilt; for the rebuild, {spare}"),
+                None => message!(" and the data is rebuilt"),
             };
-            format!(
-                "{name} was missing at the recovery; if the drive still has its data, {RECOVER_AGAIN}; otherwise run `weft \
-                 drive remove {name}` once no volume is lost{rebuild}"
+            message!(
+                "{name} was missing at the recovery; if the drive still has its data, {}; otherwise run `weft \
+                 drive remove {name}` once no volume is lost{rebuild}", recover_again()
             )
         })
     }
@@ -110,7 +115,7 @@ impl ClusterMap {
     /// Says what to add before the data of `drives` can move to other drives, or returns `None` if their pools have the failure
     /// domains for that.
     #[must_use]
-    pub fn missing_spare(&self, drives: &[&Drive]) -> Option<String> {
+    pub fn missing_spare(&self, drives: &[&Drive]) -> Option<Message> {
         let pools = self.pools.values();
         let mut pools = pools.filter(|pool| drives.iter().any(|drive| pool.uses(drive)));
         let lacks_domains = |pool: &Pool, returning: Option<&Drive>| {
@@ -137,18 +142,18 @@ impl ClusterMap {
         });
         let addition = match (drives, pool.domain) {
             _ if let Some(drive) = out.find(|drive| !lacks_domains(pool, Some(drive))) => {
-                format!("run `weft drive in {}`, or add a drive", drive.name)
+                message!("run `weft drive in {}`, or add a drive", drive.name)
             }
             ([drive], _) if is_home_up => match self.home_node(drive) {
-                Some(node) => format!("add a drive to {} (`weft drive add`)", node.name),
-                None => "add a drive (`weft drive add`)".to_owned(),
+                Some(node) => message!("add a drive to {} (`weft drive add`)", node.name),
+                None => message!("add a drive (`weft drive add`)"),
             },
             (_, DomainLevel::Rack) => {
-                "join a server with drives in that rack or a new rack (`weft join`)".to_owned()
+                message!("join a server with drives in that rack or a new rack (`weft join`)")
             }
-            _ => "join another server with drives (`weft join`)".to_owned(),
+            _ => message!("join another server with drives (`weft join`)"),
         };
-        Some(format!(
+        Some(message!(
             "{addition}, because the other drives of pool {} cannot take the data",
             pool.name
         ))

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use weft_message::{Message, message};
 use weft_proto::id::PoolId;
 use weft_proto::space::Stall;
 use weft_proto::units::{MIB, format_bytes};
@@ -51,7 +52,7 @@ fn check_capacity(
     state: &ClusterState,
     pool: &Pool,
     capacity: &PoolCapacity,
-    advice: impl Fn() -> String,
+    advice: impl Fn() -> Message,
     found: &mut Findings,
 ) {
     let name = &pool.name;
@@ -92,27 +93,28 @@ fn check_capacity(
             format_bytes(capacity.total_bytes)
         );
         let action = if (1..capacity.provisioned_bytes).contains(&pool.quota_bytes) {
-            format!("raise the quota with `weft pool set {name} --quota` before hosts fill their volumes")
+            message!("raise the quota with `weft pool set {name} --quota` before hosts fill their volumes")
         } else {
-            "add drives (`weft drive add`) before hosts fill their volumes".to_owned()
+            message!("add drives (`weft drive add`) before hosts fill their volumes")
         };
         found.add(Code::PoolOvercommitted, severity, name, &detail, &action);
     }
 }
 
 /// Says how to make room in `pool`, and names the trash and the snapshots of the largest volumes.
-fn advice(state: &ClusterState, pool: &Pool, reports: &Reports) -> String {
+fn advice(state: &ClusterState, pool: &Pool, reports: &Reports) -> Message {
     let stored = |volume: &Volume| owner_report(volume, reports).map_or(0, |(_, report)| report.stored_bytes);
     let mut text = if pool.quota_bytes > 0
         && state.volumes_of(pool).map(stored).sum::<u64>() > pool.quota_bytes / 5 * 4
     {
-        format!(
+        message!(
             "raise the quota with `weft pool set {} --quota`, or delete or trim data",
             pool.name
         )
     } else {
-        "add drives (`weft drive add`) or nodes, bring back any that are down, or delete or trim data"
-            .to_owned()
+        message!(
+            "add drives (`weft drive add`) or nodes, bring back any that are down, or delete or trim data"
+        )
     };
     let mut volumes = Vec::from_iter(
         state
@@ -124,7 +126,7 @@ fn advice(state: &ClusterState, pool: &Pool, reports: &Reports) -> String {
         .iter()
         .partition(|volume| volume.allows(Operation::Untrash));
     if let Some(largest) = trashed.first() {
-        text += &format!(
+        text += &message!(
             "; the trash holds {} in {} (`weft trash purge {}`)",
             format_bytes(trashed.iter().copied().map(stored).sum()),
             list(trashed.iter().map(|volume| volume.name.as_str())),
@@ -139,7 +141,7 @@ fn advice(state: &ClusterState, pool: &Pool, reports: &Reports) -> String {
                 .values()
                 .map(|snapshot| format!("{}@{}", volume.name, snapshot.name))
         }));
-        text += &format!(
+        text += &message!(
             "; snapshots keep old data: {} (`weft snapshot list {}` shows how much)",
             list(names.iter().map(String::as_str)),
             largest.name
@@ -153,7 +155,7 @@ fn check_failures(
     map: &ClusterMap,
     pool: &Pool,
     capacity: &PoolCapacity,
-    advice: impl Fn() -> String,
+    advice: impl Fn() -> Message,
     found: &mut Findings,
 ) {
     let name = &pool.name;
@@ -170,14 +172,14 @@ fn check_failures(
         return finding.because(map.causes_of_outage(pool));
     }
     let accept = || {
-        format!(
+        message!(
             "{}; to accept the risk, run `weft pool set {name} --rebuild-room none`",
             advice()
         )
     };
     let expects_room = pool.rebuild_room == RebuildRoom::Domain && capacity.degraded_bytes.is_none();
     if expects_room && capacity.rebuildable_bytes.is_none() && capacity.outage_bytes.is_some() {
-        let action = format!(
+        let action = message!(
             "add a {} with drives, or run `weft pool set {name} --rebuild-room drive` to plan for a lost drive only",
             pool.limited_level()
         );
@@ -205,7 +207,7 @@ fn check_volumes(state: &ClusterState, pool: &Pool, reports: &Reports, found: &m
         let name = &volume.name;
         if volume.is_flattening() && pool.pressure.admission.refuses_copies() {
             let detail = format!("the rest of pool {} is kept for hosts", pool.name);
-            let action = format!(
+            let action = message!(
                 "{}; or run `weft volume flatten {name} --cancel`",
                 advice(state, pool, reports)
             );
@@ -222,7 +224,7 @@ fn check_volumes(state: &ClusterState, pool: &Pool, reports: &Reports, found: &m
             .as_ref()
             .is_some_and(|filling| filling.writer == 0);
         if is_abandoned || is_partial && volume.allows(Operation::Provision) && is_idle() {
-            let action = format!(
+            let action = message!(
                 "run the restore again to resume, or free the space with `weft volume delete {name}`"
             );
             found.add(
@@ -243,7 +245,7 @@ fn check_volumes(state: &ClusterState, pool: &Pool, reports: &Reports, found: &m
         let needed = layout.bands.len() as u64 * (usage.published.live_bytes / MIB) / usage.held_mib.max(1);
         let most = bands_max(volume.geometry);
         if needed >= most / 4 * 3 {
-            let action = format!(
+            let action = message!(
                 "delete snapshots (`weft snapshot list {name}`) or trim data, before its writes fail"
             );
             found.add(
@@ -285,8 +287,8 @@ fn check_geometry(map: &ClusterMap, pool: &Pool, found: &mut Findings) {
             ),
         };
         let action = match recommended_geometry(domains) {
-            Some(fits) => format!("add nodes with drives, or run `weft pool set {name} --ec {fits}`"),
-            None => "add nodes with drives".to_owned(),
+            Some(fits) => message!("add nodes with drives, or run `weft pool set {name} --ec {fits}`"),
+            None => message!("add nodes with drives"),
         };
         found.add(Code::PoolGeometry, Severity::Note, name, &detail, &action);
     }

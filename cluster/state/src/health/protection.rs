@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use weft_message::message;
 use weft_proto::id::VolumeId;
 
 use super::check::{Code, Severity};
-use super::dedup::STORE_DAMAGE_ACTION;
+use super::dedup::store_damage_action;
 use super::findings::Findings;
 use super::{Tolerance, VolumeStatus};
 use crate::map::{Node, Volume};
@@ -90,17 +91,19 @@ fn check_unreadable(volume: &Volume, source: Source<'_>, found: &mut Findings) {
 /// Names the snapshots of `volume` that may have lost blocks, and the first source from which it may inherit damaged or lost
 /// blocks.
 fn check_damage(state: &ClusterState, volume: &Volume, found: &mut Findings) {
-    const SNAPSHOT_ACTION: &str = "export each to find the blocks that cannot be read; in a clone, rewrite those from a \
-                                   backup and run `weft volume flatten`; then delete the snapshots";
+    let snapshot_action = message!(
+        "export each to find the blocks that cannot be read; in a clone, rewrite those from a backup and run \
+         `weft volume flatten`; then delete the snapshots"
+    );
     let name = &volume.name;
     for (_, snapshot) in volume.services.marked_snapshots() {
         let subject = format!("{name}@{}", snapshot.name);
         let action = match snapshot.point().and(volume.services.replication.as_ref()) {
-            Some(replication) => &format!(
+            Some(replication) => &message!(
                 "the next cycle replaces such a point; `weft replication sync {}` at the replicas' site starts that cycle",
                 replication.group
             ),
-            None => SNAPSHOT_ACTION,
+            None => &snapshot_action,
         };
         found.add(
             Code::BlocksLost,
@@ -123,10 +126,12 @@ fn check_damage(state: &ClusterState, volume: &Volume, found: &mut Findings) {
         let (verb, action) = match role {
             SourceRole::Base => (
                 "inherit",
-                "bring back any missing drives, or rewrite the clone's unreadable blocks from a backup and run `weft volume \
-                 flatten`",
+                message!(
+                    "bring back any missing drives, or rewrite the clone's unreadable blocks from a backup and run `weft volume \
+                 flatten`"
+                ),
             ),
-            SourceRole::Store => ("share", STORE_DAMAGE_ACTION),
+            SourceRole::Store => ("share", store_damage_action()),
         };
         let detail = format!("may {verb} damaged blocks of {}", source.name);
         found.add(Code::DataDamaged, Severity::Error, name, &detail, action);
@@ -139,7 +144,7 @@ fn check_damage(state: &ClusterState, volume: &Volume, found: &mut Findings) {
                 Severity::Warning,
                 name,
                 &detail,
-                SNAPSHOT_ACTION,
+                &snapshot_action,
             );
         }
         Some((SourceRole::Store, (store, _))) => {

@@ -1,5 +1,6 @@
 //! The checks of replication, at the site of the replicas and at the site of the primaries.
 
+use weft_message::{Message, message};
 use weft_proto::units::format_bytes;
 
 use super::check::{Code, Severity, format_seconds};
@@ -16,12 +17,14 @@ const OLD_POINT_GRACE_SECONDS: u64 = 3600;
 pub(super) fn check(map: &ClusterMap, reports: &Reports, unix_now: u64, found: &mut Findings) {
     for group in map.replication_groups() {
         let name = group.name();
-        let mut warn = |code, detail: &str, action: &str| {
+        let mut warn = |code, detail: &str, action: &Message| {
             found.add(code, Severity::Warning, name, detail, action);
         };
         if let Some(problem) = problem_of(map, reports, &group) {
-            let action = "remove the cause, which `weft replication status` shows in full; the cluster tries again by itself";
-            warn(Code::ReplicationFailing, &problem, action);
+            let action = message!(
+                "remove the cause, which `weft replication status` shows in full; the cluster tries again by itself"
+            );
+            warn(Code::ReplicationFailing, problem.as_str(), &action);
         }
         if group.is_behind(unix_now) {
             let lag = group.lag_seconds(unix_now).map_or(
@@ -31,16 +34,16 @@ pub(super) fn check(map: &ClusterMap, reports: &Reports, unix_now: u64, found: &
             let paused = if group.plan().is_paused { ", paused" } else { "" };
             let detail = format!("a failover would lose {lag}{paused}");
             let action = &if group.plan().is_paused {
-                format!("run `weft replication resume {name}`")
+                message!("run `weft replication resume {name}`")
             } else {
-                format!(
+                message!(
                     "see `weft replication status {name}`; give a slow replication more bandwidth or a longer interval"
                 )
             };
             warn(Code::ReplicationBehind, &detail, action);
         }
         if let Some(detail) = old_point_of(reports, &group, unix_now) {
-            let action = format!(
+            let action = message!(
                 "see `weft replication status` at the other site; if that site is gone for good, free the space with \
                           `weft replication delete {name}`"
             );
@@ -49,7 +52,7 @@ pub(super) fn check(map: &ClusterMap, reports: &Reports, unix_now: u64, found: &
     }
 }
 
-fn problem_of(map: &ClusterMap, reports: &Reports, group: &Group<'_>) -> Option<String> {
+fn problem_of(map: &ClusterMap, reports: &Reports, group: &Group<'_>) -> Option<Message> {
     let Some(peer) = &group.plan().peer else {
         return (!group.is_primary())
             .then(|| group.lack_of_peer())
@@ -57,7 +60,7 @@ fn problem_of(map: &ClusterMap, reports: &Reports, group: &Group<'_>) -> Option<
     };
     let mut agents = reports.iter().filter(|(node, _)| !map.is_witness(**node));
     if !map.peers.contains_key(peer) && !agents.any(|(_, report)| report.agent.peers.contains(peer)) {
-        return Some(format!(
+        return Some(message!(
             "no node that is up has {peer} under [[peer]] in its configuration"
         ));
     }

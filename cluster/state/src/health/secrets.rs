@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use weft_message::{Message, message, Step};
+
 use super::check::{Code, Severity};
 use super::findings::Findings;
 use crate::ClusterMap;
 use crate::hosts::HostKind;
 use crate::map::DriveState;
-use crate::names::shell_word;
 use crate::secrets::{Holder, Kind, list};
 
 pub(super) fn check(map: &ClusterMap, found: &mut Findings) {
@@ -15,7 +16,7 @@ pub(super) fn check(map: &ClusterMap, found: &mut Findings) {
         let (noun, name) = holder.noun_and_name();
         // A command names an external target by one of its drives.
         let argument = match holder {
-            Holder::Host(host) => shell_word(&host.to_string()),
+            Holder::Host(host) => host.to_string(),
             Holder::Target { .. } => {
                 let drives = map
                     .drives
@@ -29,26 +30,31 @@ pub(super) fn check(map: &ClusterMap, found: &mut Findings) {
             }
         };
         let command = match holder {
-            Holder::Host(_) => "weft host secret",
-            Holder::Target { .. } => "weft drive secret",
+            Holder::Host(_) => "host",
+            Holder::Target { .. } => "drive",
         };
         if !status.lost.is_empty() {
-            let files = String::from_iter(status.lost.iter().map(|kind| match kind {
-                Kind::Host => " --dhchap-secret-file FILE",
-                Kind::Controller => " --dhchap-ctrl-secret-file FILE",
-                Kind::TlsPsk => " --tls-key-file FILE",
-            }));
+            let files = status.lost.iter().map(|kind| match kind {
+                Kind::Host => "dhchap-secret-file",
+                Kind::Controller => "dhchap-ctrl-secret-file",
+                Kind::TlsPsk => "tls-key-file",
+            });
+            let import = files.fold(
+                Step::new(&format!("{command} secret import"), &argument),
+                |step, file| step.with_option(file, Some("FILE")),
+            );
+            let import = Message::from(import);
             let action = match holder {
                 Holder::Host(host) if map.is_managed(holder) => map.how_to_add_secret(host),
                 Holder::Host(host) if map.can_readmit(host) && !map.requires_host_secrets => {
-                    "run `weft host readmit`".to_owned()
+                    message!("run `weft host readmit`")
                 }
                 Holder::Host(_) if map.requires_host_secrets => {
-                    format!("store the secrets again with `{command} import {argument}{files}`")
+                    message!("store the secrets again with {import}")
                 }
                 _ => {
-                    format!(
-                        "store the secrets again with `{command} import {argument}{files}`, or drop them with `{command} remove {argument}`, which leaves no proof"
+                    message!(
+                        "store the secrets again with {import}, or drop them with `weft {command} secret remove {argument}`, which leaves no proof"
                     )
                 }
             };
@@ -69,21 +75,23 @@ pub(super) fn check(map: &ClusterMap, found: &mut Findings) {
                 {
                     map.how_to_secure(host)
                 }
-                Holder::Host(host) if map.is_managed(holder) => format!(
-                    "run `{command} rotate {argument}`, then {}, then run `{command} finish {argument}`",
+                Holder::Host(host) if map.is_managed(holder) => message!(
+                    "run `weft {command} secret rotate {argument}`, then {}, then run `weft {command} secret finish {argument}`",
                     map.how_to_add_secret(host)
                 ),
-                Holder::Host(_) => format!(
-                    "run `{command} rotate {argument}`, give the host the new secrets, then run `{command} finish {argument}`"
+                Holder::Host(_) => message!(
+                    "run `weft {command} secret rotate {argument}`, give the host the new secrets, then run `weft {command} secret finish {argument}`"
                 ),
-                Holder::Target { .. } => format!(
-                    "run `{command} import {argument} --rotate --dhchap-secret-file FILE`, give the target the new secrets, then run `{command} finish {argument}`"
+                Holder::Target { .. } => message!(
+                    "run `weft {command} secret import {argument} --rotate --dhchap-secret-file FILE`, give the target the new secrets, then run `weft {command} secret finish {argument}`"
                 ),
             };
             found.add(Code::SecretExposed, Severity::Warning, &name, "", &action);
         }
         if !status.rotating.is_empty() {
-            let action = format!("give the {noun} the new secrets, then run `{command} finish {argument}`");
+            let action = message!(
+                "give the {noun} the new secrets, then run `weft {command} secret finish {argument}`"
+            );
             found.add(Code::SecretRotating, Severity::Note, &name, "", &action);
         }
     }
@@ -92,7 +100,7 @@ pub(super) fn check(map: &ClusterMap, found: &mut Findings) {
         .as_ref()
         .filter(|_| map.cluster_key == map.exposed_cluster_key)
     {
-        let action = "give every node a new first cluster key, then run `weft key rotate`";
+        let action = message!("give every node a new first cluster key, then run `weft key rotate`");
         found.add(
             Code::SecretExposed,
             Severity::Warning,
@@ -143,7 +151,9 @@ fn check_hosts(map: &ClusterMap, found: &mut Findings) {
                 )
             }
             _ => {
-                action += ", and give the host that secret before the host next reconnects; the host needs a kernel with NVMe authentication";
+                action += &message!(
+                    ", and give the host that secret before the host next reconnects; the host needs a kernel with NVMe authentication"
+                );
                 (Code::HostWithoutSecret, Severity::Note)
             }
         };

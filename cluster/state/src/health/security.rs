@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 
+use weft_message::message;
+
 use super::check::{Code, Severity, format_seconds};
 use super::findings::Findings;
 use crate::ClusterState;
@@ -19,11 +21,11 @@ pub(super) fn check(state: &ClusterState, unix_now: u64, found: &mut Findings) {
                 .into_iter()
                 .all(|address| is_loopback(address))
         {
-            let action = "run `weft security enable`";
+            let action = message!("run `weft security enable`");
             found.add(Code::ClusterOpen, Severity::Warning, name, "", action);
         }
         if !matches!(trust.phase, Phase::Open | Phase::Required) && !trust.confirmed.contains(&node.id) {
-            let action = format!("`weft security status` shows what {name} waits for");
+            let action = message!("`weft security status` shows what {name} waits for");
             found.add(
                 Code::SecurityUnfinished,
                 Severity::Warning,
@@ -56,13 +58,13 @@ pub(super) fn check(state: &ClusterState, unix_now: u64, found: &mut Findings) {
                 Severity::Note
             };
             let certificate = grant.holder.certificate.as_ref();
-            let revoke = format!("`weft credential revoke {name}`");
+            let revoke = message!("`weft credential revoke {name}`");
             let action = if grant.renews && certificate.is_some_and(|own| !own.is_expired(unix_now)) {
-                format!(
+                message!(
                     "while {name} is valid, use its token or run `weft credential renew` with its file; or run {revoke}"
                 )
             } else {
-                format!(
+                message!(
                     "{name} cannot be renewed; run {revoke}, and give its users a new credential if they need one"
                 )
             };

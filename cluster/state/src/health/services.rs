@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use weft_message::message;
+
 use super::check::{Code, Severity};
 use super::findings::Findings;
 use crate::ClusterMap;
@@ -21,8 +23,10 @@ pub(super) fn check_keys(map: &ClusterMap, reports: &Reports, found: &mut Findin
     {
         let Some(node) = map.nodes.get(node) else { continue };
         let keys = Vec::from_iter(report.unstored_keys.iter().map(String::as_str));
-        let action = "restart no agent; put the key back into each node's key file or key service, or if it is lost, \
-                      put a new key first there and run `weft key rotate --wait`";
+        let action = message!(
+            "restart no agent; put the key back into each node's key file or key service, or if it is lost, \
+                      put a new key first there and run `weft key rotate --wait`"
+        );
         found.add(
             Code::KeyNotStored,
             Severity::Warning,
@@ -37,8 +41,9 @@ pub(super) fn check_keys(map: &ClusterMap, reports: &Reports, found: &mut Findin
     {
         let Some(node) = map.nodes.get(node) else { continue };
         let keys: Vec<&str> = report.missing_keys.iter().map(String::as_str).collect();
-        let action =
-            "add the key to each node's key file or key service; `weft key status` says what they found";
+        let action = message!(
+            "add the key to each node's key file or key service; `weft key status` says what they found"
+        );
         found.add(
             Code::KeyMissing,
             Severity::Warning,
@@ -104,7 +109,7 @@ pub(super) fn check_doubts(map: &ClusterMap, found: &mut Findings) {
             Severity::Note
         };
         let name = &volume.name;
-        let action = format!(
+        let action = message!(
             "save what you need from its replica, backups and snapshots; then accept its contents with `weft volume set {name} \
              --unlabel {IN_DOUBT}`"
         );

@@ -1,5 +1,7 @@
 //! The health of a cluster that is shut down: one note, in place of all that follows from servers being off.
 
+use weft_message::message;
+
 use super::check::{Check, Code, Severity};
 use super::findings::Findings;
 use crate::ClusterMap;
@@ -20,9 +22,6 @@ const UNEXPLAINED: [Code; 10] = [
     Code::CertificateExpiring,
 ];
 
-const ACTION: &str =
-    "start the servers; to go on without them, or if they did not stop, run `weft cluster resume`";
-
 pub(super) fn check(map: &ClusterMap, reports: &Reports, found: &mut Findings) {
     let Some(shutdown) = &map.shutdown else { return };
     found.retain(&UNEXPLAINED);
@@ -39,8 +38,11 @@ pub(super) fn check(map: &ClusterMap, reports: &Reports, found: &mut Findings) {
     if awaited.is_empty() {
         awaited.push(("none", "it resumes within 30 s"));
     }
+    let action = message!(
+        "start the servers; to go on without them, or if they did not stop, run `weft cluster resume`"
+    );
     for (name, detail) in awaited {
-        found.add(Code::ClusterShutDown, Severity::Note, name, detail, ACTION);
+        found.add(Code::ClusterShutDown, Severity::Note, name, detail, &action);
     }
 }
 
@@ -48,14 +50,8 @@ impl Check {
     /// Returns the check for a cluster that is shut down, for a caller that does not know the awaited servers.
     #[must_use]
     pub fn shut_down() -> Self {
-        Self {
-            code: Code::ClusterShutDown.label().to_owned(),
-            severity: Severity::Note,
-            message: "the cluster is shut down, and serves no volume".to_owned(),
-            action: "an administrator's `weft health` says which servers it waits for".to_owned(),
-            subjects: Vec::new(),
-            count: 1,
-            causes: Vec::new(),
-        }
+        let message = "the cluster is shut down, and serves no volume";
+        let action = message!("an administrator's `weft health` says which servers it waits for");
+        Self::new(Code::ClusterShutDown.label(), Severity::Note, message, &action)
     }
 }

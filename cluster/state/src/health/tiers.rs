@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use weft_message::message;
 use weft_proto::id::{PoolId, VolumeId};
 use weft_proto::units::MIB;
 
@@ -101,9 +102,9 @@ fn check_unused_drives(state: &ClusterState, found: &mut Findings) {
     for drive in state.map.unused_drives().filter(|drive| !drive.is_leaving()) {
         let class = drive.media().class;
         let action = if drive.zones.is_some() {
-            "create a pool for them with `weft pool create NAME --class zoned --fast-pool FAST`".to_owned()
+            message!("create a pool for them with `weft pool create NAME --class zoned --fast-pool FAST`")
         } else {
-            format!(
+            message!(
                 "create a pool for them with `weft pool create NAME --class {class}`, or add that class to a pool with `weft \
                  pool set NAME --class`; the slowest drive of a pool sets its pace"
             )

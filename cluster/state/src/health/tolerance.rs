@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_message::{Message, message};
 use weft_proto::band::Geometry;
 use weft_proto::id::{DriveId, PoolId};
 
@@ -117,22 +118,22 @@ impl<'a> Margins<'a> {
         let Some((pool, geometry)) = map.tiers(volume).min_by_key(margin) else {
             return;
         };
-        let object = if pool.id == volume.pool {
-            format!("volume set {name}")
+        let narrow = if pool.id == volume.pool {
+            message!("`weft volume set {name} --ec`")
         } else {
-            format!("pool set {}", pool.name)
+            message!("`weft pool set {} --ec`", pool.name)
         };
         let servers = map.servers_up_to_three(pool);
         if tolerance.intact.servers == 0 {
             let (severity, action) = if servers == 1 {
                 (
                     Severity::Note,
-                    "keep backups, or join more servers; the data then spreads by itself".to_owned(),
+                    message!("keep backups, or join more servers; the data then spreads by itself"),
                 )
             } else {
-                let action = format!(
+                let action = message!(
                     "bring back or join servers until {} have drives, or choose a narrower erasure code with \
-                     `weft {object} --ec`",
+                     {narrow}",
                     geometry.n().div_ceil(geometry.m.max(1))
                 );
                 (Severity::Warning, action)
@@ -147,18 +148,18 @@ impl<'a> Margins<'a> {
                 .as_ref()
                 .is_some_and(|cluster| cluster.settings.voters == 1);
             let first = if has_one_voter {
-                "run `weft cluster set --voters 3`, and "
+                message!("run `weft cluster set --voters 3`, and ")
             } else {
-                ""
+                message!("")
             };
             (
                 "the cluster would have no leader",
-                format!("{first}keep three voters running; a voter may be a witness (`weft node witness`)"),
+                message!("{first}keep three voters running; a voter may be a witness (`weft node witness`)"),
             )
         } else if servers == 2 {
             (
                 "the other server could not take writes",
-                format!(
+                message!(
                     "give each server {} drives, and run `weft upgrade finish` if it is pending",
                     geometry.m + 1
                 ),
@@ -172,17 +173,17 @@ impl<'a> Margins<'a> {
 }
 
 /// Says how `pool` can take writes while one of its three or more servers is down.
-fn way_to_failover(pool: &Pool, geometry: Geometry) -> String {
+fn way_to_failover(pool: &Pool, geometry: Geometry) -> Message {
     let name = &pool.name;
-    let join = format!("bring back or join a server with drives of pool {name}");
+    let join = message!("bring back or join a server with drives of pool {name}");
     if geometry.m < 2 {
         join
     } else if pool.shards_per_domain < 2 {
-        format!(
+        message!(
             "{join}, or give each server 2 such drives and run `weft pool set {name} --shards-per-domain 2`"
         )
     } else {
-        format!("{join}, or give each server 2 such drives")
+        message!("{join}, or give each server 2 such drives")
     }
 }
 

@@ -2,14 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weft_message::{Message, message};
 use weft_proto::band::Tier;
 use weft_proto::id::{DriveId, VolumeId};
 use weft_proto::units::format_bytes;
 
 use super::check::{Code, Severity, format_seconds, list};
-use super::dedup::STORE_DAMAGE_ACTION;
-use super::findings::{Cause, Findings, STOP_NOTHING};
-use super::outage::RECOVER_AGAIN;
+use super::dedup::store_damage_action;
+use super::findings::{Cause, Findings};
+use super::outage::recover_again;
 use super::{Margins, Recovery, Tolerance, VolumeStatus};
 use crate::map::{DomainLevel, Drive, NodeState, Origin, Phase, Pool, Volume};
 use crate::redundancy::{Domains, Failures, MissingDrives, Redundancy, VolumeHealth};
@@ -40,7 +41,7 @@ pub(super) struct Volumes {
     /// The missing drives without which a volume cannot be read.
     pub(super) needed_drives: BTreeSet<DriveId>,
     /// The advice for each missing drive, which many volumes share.
-    advice: BTreeMap<DriveId, String>,
+    advice: BTreeMap<DriveId, Message>,
 }
 
 impl Volumes {
@@ -283,7 +284,7 @@ impl Assessed<'_> {
     fn check_redundancy(
         &self,
         status: &VolumeStatus,
-        advice: &mut BTreeMap<DriveId, String>,
+        advice: &mut BTreeMap<DriveId, Message>,
         found: &mut Findings,
     ) {
         if status.health == VolumeHealth::Healthy {
@@ -295,7 +296,7 @@ impl Assessed<'_> {
         let (code, severity, action) = match status.health {
             health if !self.awaited_drives.is_empty() && health < VolumeHealth::Lost => {
                 detail += "; some of its writes may be only there";
-                let action = format!(
+                let action = message!(
                     "bring back {drives}, and do not erase, replace or remove them; if they are gone for good, see what is left \
                      with `weft volume salvage {name} --dry-run`"
                 );
@@ -317,28 +318,32 @@ impl Assessed<'_> {
                 if drives.is_empty() {
                     detail = "some data depends on one server".to_owned();
                 }
-                let action = format!("{STOP_NOTHING}{}", self.way_to_redundancy(advice));
+                let action = self.way_to_redundancy(advice);
                 (Code::VolumeCritical, Severity::Warning, action)
             }
             VolumeHealth::Unavailable if self.redundancy.health == VolumeHealth::Unavailable => {
-                let action = format!("bring back {drives}; do not erase, replace or remove them");
+                let action = message!("bring back {drives}; do not erase, replace or remove them");
                 (Code::VolumeUnavailable, Severity::Error, action)
             }
             VolumeHealth::Unavailable if self.report.is_some_and(|report| report.is_locked) => {
                 let key = self.volume.services.own_key().map_or("", |key| &key.cluster_key);
                 detail = format!("needs key {key}");
-                let action = "add that key to the owner's key file or key service; `weft key status` says what each node has found";
+                let action = message!(
+                    "add that key to the owner's key file or key service; `weft key status` says what each node has found"
+                );
                 (Code::VolumeLocked, Severity::Error, action.to_owned())
             }
             VolumeHealth::Unavailable if let Some(error) = self.filter_error() => {
                 error.clone_into(&mut detail);
-                let action = "run a binary with that filter on the nodes, and install the files that the filter needs; \
-                              `weft filter list` shows which nodes have the filter";
+                let action = message!(
+                    "run a binary with that filter on the nodes, and install the files that the filter needs; \
+                              `weft filter list` shows which nodes have the filter"
+                );
                 (Code::FilterFailed, Severity::Error, action.to_owned())
             }
             VolumeHealth::Unavailable if self.lacks_space => {
                 "its pool has no free band for the takeover".clone_into(&mut detail);
-                let action = format!(
+                let action = message!(
                     "delete another volume of the pool, or add a drive (`weft drive add`) to each of {} servers",
                     self.volume.geometry.m + 1
                 );
@@ -346,7 +351,7 @@ impl Assessed<'_> {
             }
             VolumeHealth::Unavailable if let Some(owner) = self.refusing_owner() => {
                 detail = format!("its owner {owner} cannot open the volume");
-                let action = format!(
+                let action = message!(
                     "the log of the agent on {owner} says why; if the log reports damage, see what is left with `weft volume \
                      salvage {name} --dry-run`"
                 );
@@ -363,7 +368,7 @@ impl Assessed<'_> {
                     (Some(node), true) => format!("its owner {} cannot open the volume", node.name),
                     (Some(node), false) => format!("its owner {} reaches too few drives", node.name),
                 };
-                let action = format!(
+                let action = message!(
                     "bring back the nodes and drives that are down; `weft volume show {name}` says what the volume waits for"
                 );
                 (Code::VolumeUnavailable, Severity::Error, action)
@@ -376,14 +381,14 @@ impl Assessed<'_> {
                     .as_ref()
                     .is_some_and(|loss| loss.dead_bands > 0) =>
             {
-                let action = format!(
+                let action = message!(
                     "{name} was salvaged, and its surviving blocks are being copied to other drives, which needs free \
                      space; `weft volume show {name}` counts the bands that are left"
                 );
                 (Code::VolumeLost, Severity::Error, action)
             }
             VolumeHealth::Lost if self.volume.is_store() => {
-                let action = format!(
+                let action = message!(
                     "{}; otherwise see what is left with `weft volume salvage {name} --dry-run`, and restore the volumes that \
                      share its blocks from backups",
                     self.way_to_lost_data(&drives)
@@ -391,7 +396,7 @@ impl Assessed<'_> {
                 (Code::VolumeLost, Severity::Error, action)
             }
             VolumeHealth::Lost => {
-                let action = format!(
+                let action = message!(
                     "{}; otherwise restore {name} from a backup, or see what is left with `weft volume salvage {name} --dry-run`",
                     self.way_to_lost_data(&drives)
                 );
@@ -443,32 +448,32 @@ impl Assessed<'_> {
     }
 
     /// Says how a lost volume gets its data back from one of the missing `drives`.
-    fn way_to_lost_data(&self, drives: &str) -> String {
+    fn way_to_lost_data(&self, drives: &str) -> Message {
         if self
             .missing_drives()
             .any(|drive| self.map.was_absent_at_recovery(drive.id))
         {
-            return format!("if one of {drives} still has its data, {RECOVER_AGAIN}");
+            return message!("if one of {drives} still has its data, {}", recover_again());
         }
         let out = self
             .missing_drives()
             .find(|drive| drive.out == Some(Origin::Operator));
         let undo =
-            out.map(|drive| format!(", and mark the drive in, as with `weft drive in {}`", drive.name));
-        format!(
+            out.map(|drive| message!(", and mark the drive in, as with `weft drive in {}`", drive.name));
+        message!(
             "if one of {drives} still has its data, reconnect that drive{}",
             undo.unwrap_or_default()
         )
     }
 
-    fn way_to_redundancy(&self, advice: &mut BTreeMap<DriveId, String>) -> String {
+    fn way_to_redundancy(&self, advice: &mut BTreeMap<DriveId, Message>) -> Message {
         let Some(drive) = self.awaited_drive() else {
             return match self
                 .report
                 .and_then(|report| self.remedy(report.healing.blocked?))
             {
                 Some((_, remedy)) => remedy,
-                None => "follow the rebuild with `weft rebuild watch`".to_owned(),
+                None => message!("follow the rebuild with `weft rebuild watch`"),
             };
         };
         let known = advice.entry(drive.id);
@@ -476,7 +481,7 @@ impl Assessed<'_> {
     }
 
     /// Returns the cause of a blocked move and its remedy, unless another check covers it.
-    fn remedy(&self, blocked: Blocked) -> Option<(String, String)> {
+    fn remedy(&self, blocked: Blocked) -> Option<(String, Message)> {
         let has_missing_drive = |pool: &Pool| {
             let mut drives = self
                 .redundancy
@@ -501,7 +506,7 @@ impl Assessed<'_> {
                     let remedy = "wait if a node or drive has just joined; otherwise see the checks of drives and links";
                     return Some((
                         "its owner cannot use enough of the drives in service".to_owned(),
-                        remedy.to_owned(),
+                        remedy.into(),
                     ));
                 }
                 let unit = match limit.level {
@@ -518,14 +523,14 @@ impl Assessed<'_> {
                     geometry.n(),
                     if usable == 1 { "is" } else { "are" }
                 );
-                let remedy = format!(
+                let remedy = message!(
                     "bring back or replace the missing drives (`weft drive add`), or add {unit} to pool {}",
                     pool.name
                 );
                 Some((cause, remedy))
             }
             Blocked::NoSpace => {
-                let remedy = format!(
+                let remedy = message!(
                     "add drives to pool {} (`weft drive add`), or delete or trim data",
                     pool.name
                 );
@@ -546,8 +551,10 @@ impl Assessed<'_> {
             list(drives.map(|drive| drive.name.as_str())),
             self.spare()
         );
-        let action = "follow the rebalancing with `weft rebuild watch`; if the rebalancing is blocked, bring back the \
-                      nodes that are down, or add a node";
+        let action = message!(
+            "follow the rebalancing with `weft rebuild watch`; if the rebalancing is blocked, bring back the \
+                      nodes that are down, or add a node"
+        );
         found.add(
             Code::SharedDomain,
             Severity::Warning,
@@ -583,7 +590,13 @@ impl Assessed<'_> {
         let name = &self.volume.name;
         // A store is sparse, so the size of its lost ranges says nothing.
         if self.volume.is_store() {
-            found.add(Code::BlocksLost, Severity::Warning, name, "", STORE_DAMAGE_ACTION);
+            found.add(
+                Code::BlocksLost,
+                Severity::Warning,
+                name,
+                "",
+                store_damage_action(),
+            );
             return;
         }
         found.add(
@@ -592,7 +605,7 @@ impl Assessed<'_> {
             name,
             &format_bytes(loss.lost_bytes),
             &self.volume.repair_of_replica().unwrap_or_else(|| {
-                format!("`weft volume show {name}` lists the lost ranges; rewrite those ranges from a backup, or trim them")
+                message!("`weft volume show {name}` lists the lost ranges; rewrite those ranges from a backup, or trim them")
             }),
         );
     }
@@ -610,11 +623,11 @@ impl Assessed<'_> {
                 shards => format!("damaged shards: {shards}"),
             };
             let action = if self.volume.is_store() {
-                STORE_DAMAGE_ACTION.to_owned()
+                store_damage_action()
             } else if let Some(repair) = self.volume.repair_of_replica() {
-                format!("bring back any missing drives, or {repair}")
+                message!("bring back any missing drives, or {repair}")
             } else {
-                format!(
+                message!(
                     "bring back any missing drives, or restore the unreadable blocks from a backup; then run \
                      `weft scrub start {name}`"
                 )
@@ -628,9 +641,11 @@ impl Assessed<'_> {
         if scrub.is_unverified {
             let detail = "may tolerate fewer failures than shown";
             let action = if awaits_drives {
-                PARTIAL_SCRUB_ACTION
+                PARTIAL_SCRUB_ACTION.into()
             } else {
-                "stop no node until the volume's scrub has finished; `weft scrub status` shows the progress"
+                message!(
+                    "stop no node until the volume's scrub has finished; `weft scrub status` shows the progress"
+                )
             };
             found.add(Code::VolumeUnverified, Severity::Warning, name, detail, action);
         }
@@ -644,9 +659,9 @@ impl Assessed<'_> {
         if period > 0 && age > period + period / 10 {
             let detail = format!("not verified for {}", format_seconds(age));
             let action = if awaits_drives {
-                PARTIAL_SCRUB_ACTION.to_owned()
+                PARTIAL_SCRUB_ACTION.into()
             } else {
-                format!("`weft scrub status` shows the progress; `weft scrub start {name}` runs a pass now")
+                message!("`weft scrub status` shows the progress; `weft scrub start {name}` runs a pass now")
             };
             let finding = found.add(Code::ScrubOverdue, Severity::Warning, name, &detail, &action);
             finding.because(self.causes_of_missing_drives());
@@ -655,10 +670,10 @@ impl Assessed<'_> {
 }
 
 /// Says how volumes get their redundancy back, while the cluster waits for `drive`.
-fn way_back(map: &ClusterMap, drive: &Drive) -> String {
+fn way_back(map: &ClusterMap, drive: &Drive) -> Message {
     if map.in_service(drive) {
         // Taking the drive out would not repair the link, and would cost every other volume its redundancy.
-        return format!(
+        return message!(
             "the volume's owner cannot use drive {} yet; wait if the drive has just returned, and otherwise see the checks of \
              links and drives",
             drive.name
@@ -669,9 +684,9 @@ fn way_back(map: &ClusterMap, drive: &Drive) -> String {
         None => ("drive", &drive.name, vec![drive]),
     };
     match map.missing_spare(&drives) {
-        Some(spare) => format!("bring {noun} {name} back, or {spare}"),
+        Some(spare) => message!("bring {noun} {name} back, or {spare}"),
         None => {
-            format!("bring {noun} {name} back, or run `weft {noun} out {name}` to rebuild without waiting")
+            message!("bring {noun} {name} back, or run `weft {noun} out {name}` to rebuild without waiting")
         }
     }
 }

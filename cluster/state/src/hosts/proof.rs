@@ -10,12 +10,12 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use weft_message::message;
 use weft_proto::id::{MapVersion, PoolId, SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
 
 use super::{CSI_PREFIX, HostCommand, HostKind, Network, is_proved_by_name};
 use crate::map::is_default;
-use crate::names::shell_word;
 use crate::secrets::{Holder, Kind, Secret, SecretChange, SecretCommand};
 use crate::security::{Phase, Role};
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid};
@@ -180,10 +180,10 @@ impl ClusterMap {
         if self.volumes_of(host).any(|volume| volume.pool == pool) {
             return Ok(());
         }
-        Err(Refusal::Conflict(format!(
+        Err(Refusal::Conflict(message!(
             "the credential `{creator}` has created host {host} and can pose as it, so it would reach this volume of \
              another pool; as an administrator, run `weft host secure {}` first",
-            shell_word(&host.to_string())
+            host
         )))
     }
 }
@@ -239,7 +239,7 @@ impl ClusterState {
         if !self.map.issues_proofs() {
             return Err(invalid(
                 "cluster",
-                "it is open to everybody; run `weft security enable` first",
+                message!("it is open to everybody; run `weft security enable` first"),
             ));
         }
         match command {
@@ -392,14 +392,14 @@ impl ClusterState {
     fn secure(&mut self, host: Nqn, proof: Proof) -> Result<Reply, Refusal> {
         self.check_provable(&host, &proof)?;
         if self.map.volumes_of(&host).next().is_none() {
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Conflict(message!(
                 "host {host} has no volume; it gets its proof from `weft volume attach`"
             )));
         }
         let holder = Holder::Host(host.clone());
         let status = self.map.secrets.get(&holder);
         if status.is_some_and(|status| status.required.kinds.iter().any(|kind| *kind != Kind::Host)) {
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Conflict(message!(
                 "host {host} has a controller secret or a TLS key; change its secrets with `weft host secret`"
             )));
         }
@@ -461,11 +461,10 @@ impl ClusterState {
         });
         let hosts = Vec::from_iter(hosts);
         if self.map.requires_host_secrets && !hosts.is_empty() {
-            return Err(Refusal::Conflict(
+            return Err(Refusal::Conflict(message!(
                 "this cluster requires a secret of every host; store the secrets again with `weft host secret import`, \
                  or run `weft security set --require-host-secrets off` first"
-                    .to_owned(),
-            ));
+            )));
         }
         for host in &hosts {
             let known = self.map.host_record(host);
@@ -556,7 +555,7 @@ fn check_networks(networks: &BTreeSet<Network>) -> Result<(), Refusal> {
     if (1..=NETWORKS_MAX).contains(&networks.len()) {
         return Ok(());
     }
-    let reason = format!(
+    let reason = message!(
         "the host would have {}, expected 1 to {NETWORKS_MAX}; name a network instead, or set them anew with `weft host secure`",
         networks.len()
     );

@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod tests;
 
+use weft_message::{Reason, message};
 use weft_proto::id::{ClusterId, NodeId, VolumeId};
 use weft_proto::nqn::Nqn;
 
@@ -38,11 +39,11 @@ impl Volume {
     /// Returns the refusal of a new writer while the volume has the label [`LOST_WRITES`].
     #[must_use]
     pub fn lost_writes(&self) -> Refusal {
-        Refusal::Conflict(format!(
+        Refusal::Conflict(message!(
             "WRITES WERE LOST: cached writes to volume {0} have failed, as in a full pool, so its contents may be wrong; to use \
              it, for example to write the data again, run `weft volume set {0} --unlabel {LOST_WRITES}`",
             self.name
-        ))
+        ).because(Reason::WritesLost { volume: self.name.clone() }))
     }
 
     /// Whether the volume has the name and the label that the Cinder driver gives.
@@ -89,11 +90,11 @@ impl ClusterMap {
     /// Returns the refusal of a writer beside `other`.
     #[must_use]
     pub fn second_writer(&self, volume: &Volume, other: &Nqn) -> Refusal {
-        Refusal::Conflict(format!(
+        Refusal::Conflict(message!(
             "volume {} is in use by {other}, and a second writer corrupts a file system that is not made for sharing; \
              detach it there first, or attach it with --shared for a cluster file system",
             volume.name
-        ))
+        ).because(Reason::InUse { noun: "volume".into(), name: volume.name.clone() }))
     }
 
     /// Returns what a command of this cluster says about sharing.

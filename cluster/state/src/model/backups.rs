@@ -12,6 +12,7 @@ use std::ops::RangeInclusive;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_message::message;
 use weft_proto::id::{NodeId, PoolId, VolumeId};
 
 use super::purpose::is_backup_name;
@@ -136,7 +137,7 @@ impl BackupSchedule {
         if self.retention.is_empty() {
             return Err(invalid(
                 "retention",
-                "say which backups stay, such as with --keep 7",
+                message!("say which backups stay, such as with --keep 7"),
             ));
         }
         Ok(())

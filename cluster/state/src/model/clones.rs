@@ -1,6 +1,7 @@
 //! Clones, which read from a snapshot of another volume until they are flattened.
 
 use serde::{Deserialize, Serialize};
+use weft_message::{Reason, message};
 use weft_proto::id::{SnapshotId, VolumeId};
 use weft_proto::units::format_bytes;
 
@@ -78,8 +79,8 @@ impl ClusterMap {
         // The refusal also goes to volume operators, who must not learn the names in other pools.
         let is_visible = |clone: &&&Volume| clone.pool == source.pool || self.security.is_open();
         let Some(Volume { name, services, .. }) = clones.iter().find(is_visible) else {
-            return Err(conflict(format!(
-                "{what} has a clone in another pool, which `weft --json snapshot list {}` names to an administrator; \
+            return Err(conflict(message!(
+                "{what} has a clone in another pool, which `weft snapshot list {} --json` names to an administrator; \
                  flatten or delete it first",
                 source.name
             )));
@@ -89,10 +90,16 @@ impl ClusterMap {
             more => format!(" and {more} more"),
         };
         let remedy = match services.trashed {
-            Some(_) => format!("it is in the trash, so run `weft trash purge {name}` first"),
-            None => format!("run `weft volume flatten {name}`, or delete the clone first"),
+            Some(_) => message!("it is in the trash, so run `weft trash purge {name}` first"),
+            None => message!("run `weft volume flatten {name}`, or delete the clone first"),
         };
-        Err(conflict(format!("{what} has the clone {name}{others}; {remedy}")))
+        let reason = Reason::InUse {
+            noun: "volume".into(),
+            name: source.name.clone(),
+        };
+        Err(conflict(
+            message!("{what} has the clone {name}{others}; {remedy}").because(reason),
+        ))
     }
 }
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use weft_message::{Reason, message};
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{PoolId, VolumeId};
 
@@ -192,10 +193,13 @@ fn refusal(lowered: &[Lowering]) -> Refusal {
     if lowered.len() > NAMED_MAX {
         named.push(format!("and {} more", lowered.len() - NAMED_MAX));
     }
-    Refusal::Conflict(format!(
-        "this lowers protection or retention: {}; give --allow-less-protection to accept that",
-        named.join("; ")
-    ))
+    Refusal::Conflict(
+        message!(
+            "this lowers protection or retention: {}; give --allow-less-protection to accept that",
+            named.join("; ")
+        )
+        .because(Reason::LessProtection),
+    )
 }
 
 impl ClusterMap {

@@ -2,6 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_message::{Message, message};
 use weft_proto::id::VolumeId;
 
 use super::{Kind, Protection};
@@ -106,33 +107,36 @@ impl Gap {
 
     /// Says what is being done about this gap of `volume`, and what an operator can do.
     #[must_use]
-    pub fn advice(&self, volume: &Volume) -> String {
+    pub fn advice(&self, volume: &Volume) -> Message {
         let name = &volume.name;
         let is_base = volume
             .services
             .base
             .is_some_and(|base| base.volume == self.holder);
-        let flatten = format!("`weft volume flatten {name} --wait`");
+        let flatten = message!("`weft volume flatten {name} --wait`");
         match self.closing {
-            Closing::Copying if is_base => format!(
+            Closing::Copying if is_base => message!(
                 "Weft is copying that data; {flatten} hastens the copy, and `weft volume flatten {name} \
                  --cancel` declines it"
             ),
             Closing::Copying | Closing::BySource => {
-                "Weft rewrites that data in the background; `weft rebuild watch` shows the progress, or what blocks it".to_owned()
+                message!(
+                    "Weft rewrites that data in the background; `weft rebuild watch` shows the progress, or what blocks it"
+                )
             }
             Closing::Waiting => {
-                "Weft copies that data as soon as earlier copies have ended and the drives are up".to_owned()
+                message!("Weft copies that data as soon as earlier copies have ended and the drives are up")
             }
             Closing::NoRoom => {
-                "the pool has no room for a copy; add drives (`weft drive add`), delete data, or raise the pool's quota if \
+                message!(
+                    "the pool has no room for a copy; add drives (`weft drive add`), delete data, or raise the pool's quota if \
                  it has one"
-                    .to_owned()
+                )
             }
-            Closing::Stalled if is_base => format!("the copy has stopped; {flatten} says why"),
-            Closing::Stalled => "the copy has stopped; `weft dedup status` says why".to_owned(),
-            Closing::Declined if volume.kind() == Kind::Trashed => "the volume is in the trash".to_owned(),
-            Closing::Declined => format!("the copy was declined; {flatten} makes it"),
+            Closing::Stalled if is_base => message!("the copy has stopped; {flatten} says why"),
+            Closing::Stalled => message!("the copy has stopped; `weft dedup status` says why"),
+            Closing::Declined if volume.kind() == Kind::Trashed => message!("the volume is in the trash"),
+            Closing::Declined => message!("the copy was declined; {flatten} makes it"),
         }
     }
 

@@ -1,5 +1,6 @@
 //! What a volume is, and which operations each kind of volume allows.
 
+use weft_message::{Reason, message};
 use weft_proto::id::VolumeId;
 
 use crate::map::{Phase, Volume};
@@ -177,32 +178,32 @@ impl Volume {
             return Ok(());
         }
         let name = &self.name;
-        Err(Refusal::Conflict(match self.kind() {
+        let refusal = match self.kind() {
             Kind::Deleting | Kind::Purging => return Err(Refusal::NoSuchVolume(self.id)),
             Kind::User | Kind::Unfinished | Kind::Replica | Kind::Primary
                 if operation == Operation::Untrash =>
             {
-                format!("volume {name} is not in the trash")
+                message!("volume {name} is not in the trash")
             }
-            Kind::User | Kind::Primary => format!("volume {name} does not allow this operation"),
-            Kind::Trashed => format!("volume {name} is in the trash; run `weft trash restore {name}` first"),
+            Kind::User | Kind::Primary => message!("volume {name} does not allow this operation"),
+            Kind::Trashed => message!("volume {name} is in the trash; run `weft trash restore {name}` first"),
             Kind::Replica => {
                 let group = self
                     .services
                     .replication
                     .as_ref()
                     .map_or(name, |record| &record.group);
-                let leave = format!("run `weft replication delete {group} --volume {name} --force` first");
+                let leave = message!("run `weft replication delete {group} --volume {name} --force` first");
                 let way_out = match operation {
-                    Operation::Write => format!("change the volume at that site, or {leave}"),
+                    Operation::Write => message!("change the volume at that site, or {leave}"),
                     Operation::Trash => leave,
-                    _ => format!(
+                    _ => message!(
                         "use one of its snapshots, or run `weft replication drill {group}` or `weft replication promote {group}`"
                     ),
                 };
-                format!("volume {name} is a replica, which only the other site changes; {way_out}")
+                message!("volume {name} is a replica, which only the other site changes; {way_out}")
             }
-            Kind::Store => format!(
+            Kind::Store => message!(
                 "{name} holds the shared blocks of its pool's volumes, and only Weft changes it; it goes after \
                  `weft pool set POOL --dedup off`"
             ),
@@ -211,12 +212,14 @@ impl Volume {
                 let work = filling
                     .and_then(|filling| filling.source)
                     .map_or("import", |_| "restore");
-                format!(
+                message!(
                     "volume {name} is the unfinished {work} of {}; let that finish, run it again, or delete the volume",
                     filling.map_or(name, |filling| &filling.name)
                 )
             }
-        }))
+        };
+        let volume = name.clone();
+        Err(Refusal::Conflict(refusal.because(Reason::NotAllowed { volume })))
     }
 }
 

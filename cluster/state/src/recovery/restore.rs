@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use weft_message::message;
 use weft_proto::band::{Band, Geometry, RootPointer};
 use weft_proto::id::{DriveId, Epoch, IncarnationId, LayerId, NodeId, StripeNumber, VolumeId};
 
@@ -71,7 +72,7 @@ impl ClusterState {
         if !self.is_restoring() {
             return Err(invalid(
                 "cluster",
-                "one that `weft recover` has just begun, but this one is in use",
+                message!("one that `weft recover` has just begun, but this one is in use"),
             ));
         }
         Ok(())

@@ -4,6 +4,7 @@
 #[cfg(test)]
 mod tests;
 
+use weft_message::message;
 use weft_proto::id::PoolId;
 use weft_proto::nqn::Nqn;
 
@@ -68,7 +69,7 @@ impl ClusterMap {
             }
         };
         match self.volumes.get(id).filter(is_kept) {
-            Some(volume) => Err(Refusal::Conflict(format!(
+            Some(volume) => Err(Refusal::Conflict(message!(
                 "the pool's trash keeps volume {} for its period, and only an administrator can purge it earlier",
                 volume.name
             ))),
@@ -183,7 +184,7 @@ impl ClusterMap {
         for growth in &growths {
             let hosts = growth.volume.map_or(0, |volume| volume.all_hosts().count());
             if hosts + new_hosts > HOSTS_PER_VOLUME_MAX {
-                return Err(Refusal::Conflict(format!(
+                return Err(Refusal::Conflict(message!(
                     "a volume operator can attach at most {HOSTS_PER_VOLUME_MAX} hosts to a volume and its \
                      snapshots; detach some"
                 )));
@@ -211,7 +212,7 @@ impl ClusterMap {
             ] {
                 let max = per_node * self.nodes.len();
                 if added > 0 && present + added > max {
-                    return Err(Refusal::Conflict(format!(
+                    return Err(Refusal::Conflict(message!(
                         "pool {} has {present} {what}, and a volume operator can have {max} there ({per_node} for \
                          each node); {remedy}",
                         pool.name

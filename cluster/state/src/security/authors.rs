@@ -10,6 +10,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use weft_message::message;
 use weft_proto::id::VolumeId;
 
 use super::Role;
@@ -226,7 +227,7 @@ impl ClusterState {
 }
 
 fn undoes(what: &str) -> Refusal {
-    Refusal::Conflict(format!(
+    Refusal::Conflict(message!(
         "an administrator has {what}; ask an administrator to change that"
     ))
 }
@@ -237,7 +238,7 @@ fn check_share(holder: &str, things: &str, count: usize, max: usize) -> Result<(
     if count <= share {
         return Ok(());
     }
-    Err(Refusal::Conflict(format!(
+    Err(Refusal::Conflict(message!(
         "{holder} can have {max} {things}, and only an administrator can add any beyond {share}; remove some"
     )))
 }
@@ -318,7 +319,7 @@ impl ClusterMap {
         let selected =
             selected.filter_map(|(selector, selection)| Some((*selection.snapshots.get(&every)?, selector)));
         if let Some((kept, selector)) = selected.max().filter(|(kept, _)| (1..*kept).contains(&keep)) {
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Conflict(message!(
                 "an administrator's schedule for the selector {selector} keeps {kept} snapshots of volume {name} at \
                  an interval of {interval}; keep at least as many, or choose another interval"
             )));

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use weft_message::{Message, message};
 use weft_proto::id::{NodeId, VolumeId};
 
 use super::{
@@ -148,7 +149,7 @@ impl ClusterState {
         if self.security.is_unused() && !matches!(command, SecurityCommand::Enable { .. }) {
             return Err(invalid(
                 "cluster",
-                "it is open to everybody; run `weft security enable` first",
+                message!("it is open to everybody; run `weft security enable` first"),
             ));
         }
         let (mut trust, mut reply) = (self.security.trust.clone(), None);
@@ -200,7 +201,10 @@ impl ClusterState {
             SecurityCommand::RemoveTokens(ids) => trust.tokens.retain(|id, _| !ids.contains(id)),
             SecurityCommand::RevokeNode(node) => {
                 if self.map.nodes.contains_key(&node) {
-                    return Err(invalid("node", "it is in the cluster; run `weft node remove`"));
+                    return Err(invalid(
+                        "node",
+                        message!("it is in the cluster; run `weft node remove`"),
+                    ));
                 }
                 if trust.nodes.remove(&node).is_some() {
                     trust.confirmed.remove(&node);
@@ -288,7 +292,9 @@ impl ClusterState {
             }
             None if trust.phase < Phase::Required => {}
             Some(_) if trust.phase < Phase::Required => {
-                let reason = "it has served as an open cluster; finish it with `weft init --open`, and then run `weft security enable`";
+                let reason = message!(
+                    "it has served as an open cluster; finish it with `weft init --open`, and then run `weft security enable`"
+                );
                 return Err(invalid("cluster", reason));
             }
             _ => return Err(invalid("cluster", "it is secure already")),
@@ -317,8 +323,10 @@ impl ClusterState {
             }
             _ => Err(invalid(
                 "key",
-                "the cluster has another key for this node; stop its agent, move its data_dir away, start it and \
-                 run `weft join`",
+                message!(
+                    "the cluster has another key for this node; stop its agent, move its data_dir away, start it and \
+                 run `weft join`"
+                ),
             )),
         }
     }
@@ -342,7 +350,7 @@ impl ClusterState {
         else {
             return Err(invalid(
                 "token",
-                "it is unknown, used or expired; get a new one with `weft token create`",
+                message!("it is unknown, used or expired; get a new one with `weft token create`"),
             ));
         };
         if repeated.is_none() && known.is_some_and(|known| known.state == NodeState::Up) {
@@ -426,7 +434,7 @@ impl ClusterState {
     /// Returns why the authority cannot be rotated now: a rotation would drop the oldest authority, on which a credential, a
     /// program or a node that is down may still depend.
     #[must_use]
-    pub fn rotation_obstacle(&self, unix_now: u64) -> Option<String> {
+    pub fn rotation_obstacle(&self, unix_now: u64) -> Option<Message> {
         let trust = &self.security.trust;
         if trust.authorities.len() < AUTHORITIES_MAX {
             return None;
@@ -437,13 +445,13 @@ impl ClusterState {
             certificate.is_some_and(|own| own.authority == oldest && unix_now < own.expires_at)
         };
         if let Some((name, _)) = trust.credentials.iter().find(|(_, grant)| uses_oldest(grant)) {
-            return Some(format!(
+            return Some(message!(
                 "credential `{name}` depends on the oldest of {AUTHORITIES_MAX} authorities; run `weft credential \
                  renew` with it, or revoke it"
             ));
         }
         if self.map.has(OldFeature::ProgramsAuthority) && trust.programs_authority <= oldest {
-            return Some(format!(
+            return Some(message!(
                 "programs may hold the certificate of the oldest of {AUTHORITIES_MAX} authorities, and would be \
                  locked out; give them the output of `weft security authority`, then run `weft security set \
                  --programs-updated`"
@@ -454,7 +462,7 @@ impl ClusterState {
             .nodes
             .values()
             .find(|node| node.state == NodeState::Down)?;
-        Some(format!(
+        Some(message!(
             "node {} is down and may know only the oldest of {AUTHORITIES_MAX} authorities; start or remove it",
             down.name
         ))

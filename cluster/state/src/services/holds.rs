@@ -3,6 +3,7 @@
 //! A reader's hold has a [`Lease`]. An operator's hold lasts until it is released.
 
 use serde::{Deserialize, Serialize};
+use weft_message::{Reason, message};
 use weft_proto::id::{SnapshotId, VolumeId};
 
 use super::{Acts, Lease, NewSnapshot, Purpose, ServiceCommand, Snapshot, conflict};
@@ -122,12 +123,12 @@ impl Snapshot {
             } else {
                 ""
             };
-            return Err(conflict(format!(
+            return Err(conflict(message!(
                 "snapshot {snapshot} has the hold {hold}; run `weft snapshot release {snapshot} {hold}` first{who}"
-            )));
+            ).because(Reason::InUse { noun: "snapshot".into(), name: snapshot.clone() })));
         }
         self.holds.keys().next().map_or(Ok(()), |reader| {
-            Err(conflict(format!(
+            Err(conflict(message!(
                 "snapshot {snapshot} is being read; try again later, or stop the reader with \
                  `weft snapshot release {snapshot} {reader}`"
             )))
@@ -157,7 +158,7 @@ impl Volume {
             return Ok(());
         }
         let name = &self.name;
-        Err(conflict(format!(
+        Err(conflict(message!(
             "volume {name} has {HOLDS_MAX} such holds, which is the most it can have; see `weft snapshot list {name}`"
         )))
     }

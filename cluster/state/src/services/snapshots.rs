@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use weft_message::{Reason, message};
 use weft_proto::id::{Epoch, SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
 
@@ -412,10 +413,16 @@ impl ClusterState {
         let name = &volume.name;
         // A host's page cache would write blocks of the abandoned contents into the restored ones.
         if let Some(host) = volume.allowed_hosts.first() {
-            return Err(conflict(format!(
-                "volume {name} is attached; stop its hosts and guests and detach each first, as with \
+            return Err(conflict(
+                message!(
+                    "volume {name} is attached; stop its hosts and guests and detach each first, as with \
                  `weft volume detach {name} --host {host}`"
-            )));
+                )
+                .because(Reason::InUse {
+                    noun: "volume".into(),
+                    name: name.clone(),
+                }),
+            ));
         }
         if !volume.services.snapshots.values().all(Snapshot::is_ready) {
             return Err(conflict(format!(

@@ -1,5 +1,6 @@
 //! What a fast pool must be, beside the pools that it serves.
 
+use weft_message::message;
 use weft_proto::band::Geometry;
 use weft_proto::units::{MIB, format_bytes};
 
@@ -28,7 +29,7 @@ impl ClusterMap {
 
     fn check_pair(&self, pool: &Pool, fast: &Pool) -> Result<(), Refusal> {
         if pool.id == fast.id {
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Conflict(message!(
                 "pool {} cannot be its own fast pool; create one with `weft pool create NAME --class scm`",
                 pool.name
             )));
@@ -36,14 +37,14 @@ impl ClusterMap {
         let has_fast_pool = fast.fast_pool.is_some();
         if has_fast_pool || self.served_by(pool.id).next().is_some() {
             let middle = if has_fast_pool { fast } else { pool };
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Conflict(message!(
                 "pool {} cannot both be a fast pool and have one; a volume has at most two tiers",
                 middle.name
             )));
         }
         let [slow_classes, fast_classes] = [pool, fast].map(Pool::drive_classes);
         if fast_classes.last() >= slow_classes.first() {
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Conflict(message!(
                 "every class of a fast pool must be faster than those of the pool behind it, but {} takes {} and {} takes \
                  {}; choose their classes with `weft pool set NAME --class`, or with `--class` when you create them",
                 fast.name,
@@ -72,7 +73,7 @@ impl ClusterMap {
     pub(crate) fn check_fast_width(&self, fast: &Pool) -> Result<(), Refusal> {
         let widest = self.widest_new_volume(fast, fast.geometry);
         if widest < usize::from(fast.geometry.n()) {
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Conflict(message!(
                 "the drives of fast pool {0} hold {widest} shards of a stripe, and {1} has {2}; add drives of class {3}, or \
                  choose a narrower erasure code with `weft pool set {0} --ec`",
                 fast.name,
@@ -87,9 +88,10 @@ impl ClusterMap {
     /// Checks that no pool or volume needs `pool` beside its own.
     pub(crate) fn check_not_a_tier(&self, pool: &Pool) -> Result<(), Refusal> {
         if let Some(served) = self.served_by(pool.id).next() {
-            return Err(Refusal::Conflict(format!(
+            return Err(Refusal::Conflict(message!(
                 "pool {} is the fast pool of {1}; run `weft pool set {1} --no-fast-pool` first",
-                pool.name, served.name
+                pool.name,
+                served.name
             )));
         }
         let user = self.volumes.values().find(|volume| {
@@ -98,7 +100,7 @@ impl ClusterMap {
             tiers.next_pool == Some(pool.id) || placements.any(|placement| placement.pool == pool.id)
         });
         user.map_or(Ok(()), |volume| {
-            Err(Refusal::Conflict(format!(
+            Err(Refusal::Conflict(message!(
                 "volume {1} is moving to or from pool {0}; wait until `weft volume show {1}` no longer says so",
                 pool.name, volume.name
             )))
@@ -114,11 +116,13 @@ fn check_strength(pool: &Pool, fast: &Pool, geometry: Geometry) -> Result<(), Re
     let is_weaker =
         geometry.m > 0 && (fast.geometry.m < geometry.m || fast_level < level || fast_count < count);
     if is_weaker && !pool.fast_pool.is_some_and(|fast| fast.may_be_weaker) {
-        return Err(Refusal::Conflict(format!(
+        return Err(Refusal::Conflict(message!(
             "fast pool {0} ({1}, domain {fast_level}) survives fewer failures than {geometry} in pool {2} (domain {level}), \
              and a volume is lost with either; give it as much parity and as large a domain, or accept that with \
              `--fast-pool {0} --allow-weaker-fast-pool` on pool {2}",
-            fast.name, fast.geometry, pool.name
+            fast.name,
+            fast.geometry,
+            pool.name
         )));
     }
     Ok(())
@@ -135,7 +139,7 @@ impl ClusterState {
         self.map.check_fast_width(fast)?;
         let others = self.map.served_by(fast.id).filter(|other| other.id != pool.id);
         match self.fast_pool_shortage(fast, others.chain([pool])) {
-            Some(shortage) => Err(Refusal::Conflict(format!(
+            Some(shortage) => Err(Refusal::Conflict(message!(
                 "fast pool {} is too small: {shortage}; add drives to it",
                 fast.name
             ))),

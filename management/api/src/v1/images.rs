@@ -20,6 +20,7 @@ use crate::Failure;
 use crate::failure::Result;
 use crate::operation::{Call, Content, Json, Nothing, Operation, Reply};
 use crate::request::BODY_TIMEOUT;
+use crate::terms::Fields;
 use crate::values::{BlockSize, Checksum, ImageFormat};
 
 /// Images that one agent transfers at once. An import holds two batches in memory.
@@ -138,7 +139,7 @@ async fn import(mut call: Call, new: NewImage) -> Result<Json<Imported>> {
     };
     let mut imported = image::import(call.client(), &call["volume"], source, &volume, &Log).await?;
     for warning in &mut imported.warnings {
-        *warning = crate::wording::message(warning, &|flag, value| call.fields.name(flag, value));
+        *warning = warning.statement_in(&Fields(call.operation.input_schema)).into();
     }
     Ok(Json(imported))
 }

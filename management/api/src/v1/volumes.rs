@@ -5,6 +5,7 @@ use serde::Deserialize;
 use weft_client::{
     Client, PendingSalvage, Reference, SalvageReport, VolumeChange, VolumeInfo, VolumeOptions, VolumeSpec,
 };
+use weft_message::{Message, message};
 use weft_state::services::Qos;
 
 use super::{Consent, Force, POLL_INTERVAL};
@@ -475,7 +476,7 @@ async fn salvage(call: Call, given: Salvage) -> Result<Task> {
                     )
                     .await
                 }
-                (false, false) => Err(Failure::conflict(obstacles.join("; also, "))),
+                (false, false) => Err(Failure::conflict(Message::join(obstacles, &message!("; also, ")))),
             }
         },
     )

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use object_store::path::Path as Key;
 use rustix::io::Errno;
 use tempfile::TempPath;
+use weft_message::message;
 
 use super::{File, blocking, mounts};
 use crate::foreign::is_foreign;
@@ -48,16 +49,16 @@ fn if_present<T>(path: &Path, result: io::Result<T>) -> io::Result<Option<T>> {
 fn explain(verb: &str, path: &Path, error: &io::Error) -> Error {
     let remedy = match error.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
-            "; make room with `weft backup prune`, and the next backup resumes"
+            message!("; make room with `weft backup prune`, and the next backup resumes")
         }
         ErrorKind::ReadOnlyFilesystem => {
-            "; mount it for writing, and for an agent add it to ReadWritePaths of its unit"
+            message!("; mount it for writing, and for an agent add it to ReadWritePaths of its unit")
         }
-        ErrorKind::PermissionDenied => "; run the command as the user who owns the repository",
-        ErrorKind::NotFound => "; check that its disk is mounted",
-        _ => "",
+        ErrorKind::PermissionDenied => message!("; run the command as the user who owns the repository"),
+        ErrorKind::NotFound => message!("; check that its disk is mounted"),
+        _ => message!(""),
     };
-    Error::Directory(format!("cannot {verb} {}: {error}{remedy}", path.display()))
+    Error::Directory(message!("cannot {verb} {}: {error}{remedy}", path.display()))
 }
 
 impl Directory {
@@ -68,7 +69,7 @@ impl Directory {
                 && !root.is_dir()
             {
                 return Err(Error::Invalid(
-                    explain("create the directory", &root, &error).to_string(),
+                    explain("create the directory", &root, &error).to_string().into(),
                 ));
             }
         }

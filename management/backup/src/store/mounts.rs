@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use weft_message::message;
+
 use crate::{Error, Result};
 
 /// Refuses a `path` below a mount point of `/etc/fstab` on which nothing is mounted.
@@ -17,7 +19,7 @@ pub(super) fn check(path: &Path) -> Result<()> {
         )
     };
     find().map_or(Ok(()), |point| {
-        Err(Error::Refused(format!(
+        Err(Error::Refused(message!(
             "{} is in /etc/fstab and is not mounted, so the backups would go to another disk; mount it first",
             point.display()
         )))

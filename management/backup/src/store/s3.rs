@@ -9,6 +9,7 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{BackoffConfig, ObjectStore as _, ObjectStoreExt as _, PutMode, PutPayload, RetryConfig};
 use tokio::sync::Semaphore;
+use weft_message::message;
 
 use super::File;
 use crate::{Error, Location, Result};
@@ -85,7 +86,7 @@ fn checked(mut builder: AmazonS3Builder) -> Result<AmazonS3Builder> {
         };
         if !value.trim().chars().all(is_allowed) {
             let name = key.as_ref().to_ascii_uppercase();
-            return Err(Error::Invalid(format!(
+            return Err(Error::Invalid(message!(
                 "{name} has a character that it cannot have; correct that variable"
             )));
         }
@@ -114,7 +115,7 @@ impl Bucket {
             .get_config_value(&AmazonS3ConfigKey::AccessKeyId)
             .is_none()
         {
-            return Err(Error::Invalid(format!(
+            return Err(Error::Invalid(message!(
                 "{location} needs credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and AWS_ENDPOINT_URL \
                  unless it is at Amazon"
             )));
@@ -123,9 +124,9 @@ impl Bucket {
             let is_plain = |url: url::Url| url.username().is_empty() && url.password().is_none();
             let is_url = endpoint.starts_with("http://") || endpoint.starts_with("https://");
             if !is_url || !endpoint.parse().is_ok_and(is_plain) {
-                return Err(Error::Invalid(
-                    "AWS_ENDPOINT_URL must be https://HOST[:PORT] or http://HOST[:PORT]".to_owned(),
-                ));
+                return Err(Error::Invalid(message!(
+                    "AWS_ENDPOINT_URL must be https://HOST[:PORT] or http://HOST[:PORT]"
+                )));
             }
             builder = builder.with_allow_http(endpoint.starts_with("http://"));
         }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use schemars::JsonSchema;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
+use weft_message::message;
 use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
 use weft_proto::tcp::Digests;
@@ -138,15 +139,14 @@ fn spec_to_attach(
     let known_transport = attachment_at(adapter, path).map(|known| known.transport);
     spec.transport = wanted.transport.or(known_transport).unwrap_or_default();
     if !spec.transport.is_tcp() && !adapter.supports_rdma {
-        return Err(
-            Error::invalid("this adapter's release has no RDMA").with_hint("run `weft adapter upgrade`")
-        );
+        return Err(Error::invalid("this adapter's release has no RDMA")
+            .with_hint(message!("run `weft adapter upgrade`")));
     }
     // The adapter would refuse it, but only after other adapters have lost their access.
     if let Some(management) = management {
         management
             .check_socket(path)
-            .map_err(|reason| Error::refused(format!("adapter {}: {reason}", adapter.name)))?;
+            .map_err(|reason| Error::refused(message!("adapter {}: {reason}", adapter.name)))?;
     }
     Ok(spec)
 }
@@ -185,8 +185,7 @@ impl Client {
         let mut warnings = [access.warnings, options.warnings].concat();
         if !adapter.supports_tls && !wanted.no_tls && !access.secrets.is_empty() {
             warnings.push(
-                "this adapter's release cannot encrypt its traffic; run `weft adapter upgrade`, then `weft adapter secure`"
-                    .to_owned(),
+                "this adapter's release cannot encrypt its traffic; run `weft adapter upgrade`, then `weft adapter secure`".to_owned(),
             );
         }
         let record = Record {
@@ -263,7 +262,7 @@ impl Client {
             } else {
                 "status".to_owned()
             };
-            return Err(Error::refused(message).with_hint(format!("see `weft adapter {command}`")));
+            return Err(Error::refused(message).with_hint(message!("see `weft adapter {command}`")));
         };
         Ok(AdapterDetachment {
             volume: name.to_owned(),

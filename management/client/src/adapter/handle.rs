@@ -10,6 +10,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
+use weft_message::message;
 use weft_proto::id::{ClusterId, HostId};
 use weft_security::{Denial, server_name};
 use weft_state::ClusterMap;
@@ -78,7 +79,7 @@ impl AdapterHandle {
             .flatten();
         let unreachable = |error: io::Error| {
             Error::unreachable(format!("no adapter responds at {} ({error})", socket.display())).with_hint(
-                "run this on the virtual machine's server, as the user of its `weft adapter`, or give --adapter-socket",
+                message!("run this on the virtual machine's server, as the user of its `weft adapter`, or give --adapter-socket"),
             )
         };
         reply.map_err(unreachable)?.map_err(Error::refused)
@@ -97,7 +98,7 @@ impl Remote {
     ) -> Result<Self> {
         let tls = |trust: &TrustList| {
             let grant = credential.and_then(|credential| trust.credentials.get(credential)).ok_or_else(|| {
-                let hint = format!(
+                let hint = message!(
                     "create a read-only credential named {name}, give it to the adapter with --credential, and run \
                      `weft adapter add {name} --address {address}`"
                 );
@@ -147,14 +148,19 @@ impl Remote {
         let Self { name, address, .. } = self;
         if Denial::of_handshake(error).is_some() {
             let message = format!("the server at {address} does not have the credential of adapter {name}");
-            return Error::refused(message).with_hint("check the address, and the adapter's --credential");
+            return Error::refused(message)
+                .with_hint(message!("check the address, and the adapter's --credential"));
         }
         let hint = match self.tls {
             Some(_) => {
-                "check that it runs with --manage-listen and --credential, and that this machine reaches it"
+                message!(
+                    "check that it runs with --manage-listen and --credential, and that this machine reaches it"
+                )
             }
             None => {
-                "check that it runs with --manage-listen and without --credential, and that this machine reaches it"
+                message!(
+                    "check that it runs with --manage-listen and without --credential, and that this machine reaches it"
+                )
             }
         };
         Error::new(

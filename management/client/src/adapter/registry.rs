@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_message::message;
 use weft_proto::nqn::escape;
 use weft_state::ClusterMap;
 use weft_state::adapters::ManagedAdapter;
@@ -107,8 +108,9 @@ struct Registry<'a> {
 impl Registry<'_> {
     fn named(&self, name: &str) -> Result<&ManagedAdapter> {
         self.map.adapters.get(name).ok_or_else(|| {
-            Error::new(ErrorKind::NotFound, format!("no adapter is named {name}"))
-                .with_hint("see `weft adapter list`, or add it with `weft adapter add`")
+            Error::new(ErrorKind::NotFound, format!("no adapter is named {name}")).with_hint(message!(
+                "see `weft adapter list`, or add it with `weft adapter add`"
+            ))
         })
     }
 
@@ -208,7 +210,9 @@ impl Client {
             return Err(Error::refused(
                 "the cluster is open, so it would not check the adapter's credential",
             )
-            .with_hint("run `weft security enable` first, or leave out --credential-name"));
+            .with_hint(message!(
+                "run `weft security enable` first, or leave out --credential-name"
+            )));
         }
         let credential = registry.trust.as_ref().map(|_| credential.unwrap_or(name));
         let status = registry

@@ -6,11 +6,11 @@
 
 use std::net::SocketAddr;
 
+use weft_message::shell_word;
 use weft_proto::fabrics::TransportType;
 use weft_proto::id::ClusterId;
 use weft_proto::nqn::Nqn;
 use weft_proto::tcp::Digests;
-use weft_state::names::shell_word;
 use weft_state::secrets::{Kind, Kinds, SecretSet};
 
 /// The IANA port of NVMe/TCP.

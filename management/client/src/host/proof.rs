@@ -9,6 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use weft_auth::Hash;
+use weft_message::message;
 use weft_proto::grpc::admin::InspectRequest;
 use weft_proto::nqn::Nqn;
 use weft_state::hosts::{CSI_PREFIX, HostKind, MOUNT_PREFIX, Network, Proof, ProofCommand, network};
@@ -46,7 +47,9 @@ impl Authentication {
             (true, false) => Ok(Self::Secret),
             (true, true) => Ok(Self::Declined),
             (false, false) => Ok(Self::From(from)),
-            (false, true) => Err(Error::invalid("give either --from or --no-authentication")),
+            (false, true) => Err(Error::invalid(message!(
+                "give either --from or --no-authentication"
+            ))),
         }
     }
 
@@ -256,7 +259,7 @@ impl Client {
         if status.is_some_and(|status| status.required.kinds != [Kind::Host].into()) {
             return Err(
                 Error::refused(format!("host {host} has a controller secret or a TLS key"))
-                    .with_hint("change its secrets with `weft host secret rotate`"),
+                    .with_hint(message!("change its secrets with `weft host secret rotate`")),
             );
         }
         let connections = self.host_connections(&map, host, true).await?;
@@ -267,9 +270,9 @@ impl Client {
                 .filter_map(|(node, found)| Some((node, *found.numbers.last()?))),
         );
         if latest.is_empty() {
-            let shown = weft_state::names::shell_word(&host.to_string());
+            let shown = host.to_string();
             return Err(Error::refused(format!("host {host} is not connected, so nothing would show that it has the secret"))
-                .with_hint(format!(
+                .with_hint(message!(
                     "connect it first; or run `weft host secret generate {shown}` and then `weft volume attach` for each of its volumes"
                 )));
         }
@@ -398,7 +401,9 @@ pub(super) fn check_addresses(
         return Err(Error::refused(format!(
             "host {host} is connected from {others}, and could not reconnect from there"
         ))
-        .with_hint("add those addresses to --from, or detach the host if they are not its own"));
+        .with_hint(message!(
+            "add those addresses to --from, or detach the host if they are not its own"
+        )));
     }
     Ok(())
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_message::{Message, message};
 use weft_proto::id::VolumeId;
 use weft_state::map::Volume;
 use weft_state::model::Operation;
@@ -78,8 +79,8 @@ impl Client {
                 "{what} did not finish within {seconds} s and is still in progress"
             ))
             .with_hint(
-                "`weft health` says why a volume is not served; then repeat the command, or take a lost volume out with `weft \
-                 replication delete NAME --volume VOLUME --force`",
+                message!("`weft health` says why a volume is not served; then repeat the command, or take a lost volume out with `weft \
+                 replication delete NAME --volume VOLUME --force`"),
             ));
         }
         Ok(map)
@@ -169,7 +170,7 @@ impl Client {
                     "the recovery point of {name} is {}, and not {given}",
                     point.name
                 ))
-                .with_hint("see `weft replication status`, and repeat the command"));
+                .with_hint(message!("see `weft replication status`, and repeat the command")));
             }
             self.propose_replication(group.promotion(wanted.unwrap_or(id), forced_to.is_some()))
                 .await?;
@@ -197,11 +198,13 @@ impl Client {
             return Ok(());
         };
         let site = site.map_err(|error| {
-            Error::refused(format!(
+            Error::refused(message!(
                 "{}, so that site may still have the primary of {name}",
                 error.message()
             ))
-            .with_hint("repair the access to that site, or stop its hosts and add --two-primaries")
+            .with_hint(message!(
+                "repair the access to that site, or stop its hosts and add --two-primaries"
+            ))
         })?;
         let Some(theirs) = group.primary_at(map, &site) else {
             return Ok(());
@@ -209,7 +212,7 @@ impl Client {
         Err(Error::refused(format!(
             "{peer} replies and has the primary of {name}, so hosts could write at both sites"
         ))
-        .with_hint(format!(
+        .with_hint(message!(
             "run `weft replication demote {theirs}` there, and promote without --force, which loses nothing; if that site \
              cannot be demoted, add --two-primaries"
         )))
@@ -218,8 +221,8 @@ impl Client {
     /// Checks that the other site is demoted, waits until its final point has arrived, and returns that point.
     async fn copy_final_point(&self, map: &ClusterMap, name: &str) -> Result<PointId> {
         let group = group_named(map, name)?;
-        let with_force = |reason: String| match recovery_point(&group) {
-            Ok((_, point)) => Error::refused(reason).with_hint(format!(
+        let with_force = |reason: Message| match recovery_point(&group) {
+            Ok((_, point)) => Error::refused(reason).with_hint(message!(
                 "if that site is lost, `weft replication promote {name} --force` goes to {}, of {}",
                 point.name,
                 crate::text::format_time(point.taken_at)
@@ -227,7 +230,7 @@ impl Client {
             Err(_) => Error::refused(reason),
         };
         let lacks_peer =
-            || format!("the other site cannot be asked before `weft replication set {name} --peer NAME`");
+            || message!("the other site cannot be asked before `weft replication set {name} --peer NAME`");
         let peer = group
             .plan()
             .peer
@@ -262,12 +265,14 @@ impl Client {
             return Err(Error::refused(format!(
                 "the last writes of the other site have not arrived yet{detail}"
             ))
-            .with_hint(format!(
+            .with_hint(message!(
                 "run `weft replication sync {name} --wait`, and then repeat the command"
             )));
         }
         if let Some(damage) = group.damage(&map) {
-            return Err(Error::refused(damage).with_hint("promote the other site again with --force first"));
+            return Err(
+                Error::refused(damage).with_hint(message!("promote the other site again with --force first"))
+            );
         }
         Ok(point)
     }
@@ -290,7 +295,7 @@ impl Client {
                 return Ok(Drill {
                     point,
                     volumes,
-                    damage: group.damage(&map),
+                    damage: group.damage(&map).map(String::from),
                 });
             };
             for clone in &volumes {
@@ -364,7 +369,7 @@ impl Client {
                 "the replicas would become ordinary volumes with the contents of {}, and could not follow the other site again",
                 point.as_ref().map_or("their newest points", |point| &point.name)
             );
-            return Err(Error::refused(message).with_hint("repeat the command with --force"));
+            return Err(Error::refused(message).with_hint(message!("repeat the command with --force")));
         }
         let ids = Vec::from_iter(ending.iter().map(|member| member.id));
         let volumes = BTreeSet::from_iter(ids.iter().copied());

@@ -162,8 +162,10 @@ impl ReplicationInfo {
                 .max()
                 .unwrap_or(0),
             left_bytes: group.left_bytes(),
-            problem: problem.or_else(|| (plan.peer.is_none() && !group.is_primary()).then(lacks_peer)),
-            damage: group.damage(map),
+            problem: problem
+                .or_else(|| (plan.peer.is_none() && !group.is_primary()).then(lacks_peer))
+                .map(String::from),
+            damage: group.damage(map).map(String::from),
             diverged: diverged.collect(),
             last_request: group.requested(),
             answered_request: group.answered(),

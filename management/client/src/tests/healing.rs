@@ -126,11 +126,11 @@ fn a_failure_never_leads_to_the_advice_of_a_narrower_code() {
     pool.domain = DomainLevel::Drive;
     let advice = |map: &ClusterMap| refusal::unusable_default(map, &pool).unwrap();
     assert_eq!(
-        advice(&map).hint(),
+        advice(&map).hint().map(|hint| hint.as_str()),
         Some("add some, or run `weft pool set default --ec 2+1`")
     );
     map.drives.get_mut(&DriveId(3)).unwrap().state = DriveState::Failed;
-    assert_eq!(advice(&map).hint(), Some("add some"));
+    assert_eq!(advice(&map).hint().map(|hint| hint.as_str()), Some("add some"));
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn an_agent_that_replies_only_at_a_new_address_leads_to_the_advice_to_join() {
     ];
     let survey = survey.map(|(address, agent)| (address.to_owned(), agent)).into();
     let NoLeader { error, health } = NoLeader::new(&["10.1.0.1:1".to_owned()], &survey);
-    for advice in [error.hint().unwrap(), &health.checks[1].action] {
+    for advice in [error.hint().unwrap().as_str(), &health.checks[1].action] {
         assert!(
             advice.contains("weft --cluster 10.1.0.1:1 join --agent"),
             "{advice}"
@@ -193,7 +193,7 @@ fn pages_of_events_neither_skip_nor_repeat() {
             serde_json::from_value(event).unwrap()
         };
         let subject = Some("even".to_owned());
-        let events = (after.unwrap_or(0) + 1..=7).map(event).collect();
+        let events = (after.unwrap_or(0) + 1..=7).map(event).map(Into::into).collect();
         let page = EventPage::new(
             &EventQuery {
                 subject,

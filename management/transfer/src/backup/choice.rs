@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use weft_backup::Entry;
 use weft_client::{Error, Reference, Result};
+use weft_message::{Message, message};
 use weft_state::services::Retention;
 
 /// Returns `CLUSTER/UUID` with eight digits of the volume's UUID, or only those for a backup of release 0.1.
@@ -51,7 +52,7 @@ impl Choice<'_> {
     ) -> weft_backup::Result<Vec<&'e Entry>> {
         let mut found = Vec::from_iter(entries);
         let missing = |what: String| {
-            weft_backup::Error::NotFound(format!("there is no backup {what}; see `weft backup list`"))
+            weft_backup::Error::NotFound(message!("there is no backup {what}; see `weft backup list`"))
         };
         if let Some(Reference { volume, snapshot }) = self.source {
             found.retain(|entry| {
@@ -92,14 +93,18 @@ impl Choice<'_> {
         let Some(source) = self.source.filter(|_| newest.len() > 1) else {
             return Ok(found);
         };
-        let choices = newest
-            .values()
-            .filter_map(|entry| Some(format!("--origin {} (newest: {})", origin_of(entry)?, entry.name)));
-        Err(weft_backup::Error::Refused(format!(
+        let choices = newest.values().filter_map(|entry| {
+            Some(message!(
+                "--origin {} (newest: {})",
+                origin_of(entry)?,
+                entry.name
+            ))
+        });
+        Err(weft_backup::Error::Refused(message!(
             "{} different volumes were called {}; name a backup, or add one of {}",
             newest.len(),
             source.volume,
-            Vec::from_iter(choices).join(", ")
+            Message::join(choices, &", ".into())
         )))
     }
 }
@@ -129,10 +134,12 @@ impl<'a> Selection<'a> {
     pub fn with_retention(choice: Choice<'a>, retention: Option<Retention>) -> Result<Self> {
         Err(Error::invalid(
             match (choice.source.map(|source| source.snapshot), retention) {
-                (Some(Some(_)), Some(_)) => "name one backup or give --keep, not both",
-                (Some(None), None) => "say how many of the volume's backups stay with --keep, or name one",
+                (Some(Some(_)), Some(_)) => message!("name one backup or give --keep, not both"),
+                (Some(None), None) => {
+                    message!("say how many of the volume's backups stay with --keep, or name one")
+                }
                 (None, Some(rules)) if rules.is_empty() => {
-                    "--keep 0 would delete every backup; name a volume"
+                    message!("--keep 0 would delete every backup; name a volume")
                 }
                 _ => {
                     return Ok(Self {

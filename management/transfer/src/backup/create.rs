@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use weft_backup::{BackupName, CHUNK_BYTES, Description, Entry, Manifest, Origin, Repository, Source};
 use weft_client::{ByteRange, Client, Contents, Error, Reference, Result, SnapshotReader, validate};
+use weft_message::message;
 use weft_proto::id::SnapshotId;
 use weft_state::ClusterMap;
 use weft_state::map::Volume;
@@ -37,7 +38,7 @@ impl Backups {
         let map = client.map().await?;
         let (volume, snapshot) = Reference::parse(source)?.resolve(&map)?;
         if volume.services.is_encrypted() && self.keys.is_empty() {
-            return Err(Error::refused(format!(
+            return Err(Error::refused(message!(
                 "volume {} is encrypted; give its backups a key of their own with --key-file",
                 volume.name
             )));
@@ -139,7 +140,7 @@ impl<'a> Job<'a> {
             && let Some(snapshot) = forgotten(&self.client.map().await?)
         {
             self.reader.report_rollback(snapshot).await?;
-            self.observer.note(&format!(
+            self.observer.note(&message!(
                 "volume {} has gone back behind its newest backup, and is now in doubt; see `weft health`",
                 self.volume.name
             ));
@@ -189,7 +190,7 @@ impl<'a> Job<'a> {
             .iter()
             .find(|entry| entry.is_complete && name.as_ref() == Some(&entry.name.name))
         {
-            return Err(Error::refused(format!(
+            return Err(Error::refused(message!(
                 "backup {} exists; give another --name",
                 taken.name
             )));

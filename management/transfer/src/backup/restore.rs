@@ -9,6 +9,7 @@ use weft_client::{
     ByteRange, Client, Error, Original, Reference, Result, UnfinishedVolume, VolumeOptions, VolumeSpec,
     format_bytes, validate,
 };
+use weft_message::{Message, message};
 use weft_proto::id::PoolId;
 use weft_state::ClusterMap;
 use weft_state::settings::Derivation;
@@ -107,7 +108,7 @@ async fn newest(repository: &Repository, choice: Choice<'_>) -> Result<Manifest>
         .await
         .map_err(of_repository)?;
     if let Some(missing) = missing.first().filter(|_| source.snapshot.is_none()) {
-        return Err(Error::refused(format!(
+        return Err(Error::refused(message!(
             "backup {missing} is missing from the repository, and may be the newest; name a backup from `weft backup list`"
         )));
     }
@@ -116,7 +117,7 @@ async fn newest(repository: &Repository, choice: Choice<'_>) -> Result<Manifest>
     let mut unreadable = complete.clone().filter(|entry| entry.manifest.is_none());
     if let Some(damaged) = unreadable.find(|entry| source.snapshot.is_none_or(|name| entry.name.name == name))
     {
-        return Err(Error::refused(format!(
+        return Err(Error::refused(message!(
             "backup {} is damaged, and its age is unknown; name another one from `weft backup list`",
             damaged.name
         )));
@@ -200,13 +201,13 @@ impl Backups {
         observer: &impl Observer,
     ) -> Result<Restored> {
         validate::name("volume name", name)?;
-        let refused = |message: String| Err(Error::refused(message));
+        let refused = |message: Message| Err(Error::refused(message));
         let repository = unless_interrupted(observer, self.open()).await?;
         let manifest = unless_interrupted(observer, newest(&repository, choice)).await?;
         let backup = &manifest.description;
         let map = client.map().await?;
         if map.volume_named(name).is_some() {
-            return refused(format!(
+            return refused(message!(
                 "volume {name} exists; a restore creates a new volume, so choose another name"
             ));
         }
@@ -227,7 +228,7 @@ impl Backups {
                 .and_then(|filling| filling.source)
             && started != backup.snapshot_uuid
         {
-            return refused(format!(
+            return refused(message!(
                 "an unfinished restore into {name} is of another backup than the newest; name that backup to resume it, \
                  or {} to start again",
                 backup.name
@@ -244,7 +245,7 @@ impl Backups {
             .iter()
             .find(|filter| !map.nodes.values().any(|node| node.has_filter(filter)))
         {
-            return refused(format!(
+            return refused(message!(
                 "the volume had filter {}, which no node has; run a program with it, or restore with --no-filters",
                 filter.name
             ));
@@ -256,7 +257,7 @@ impl Backups {
         };
         spec.apply(&original.place_copy(&map, options)?);
         if spec.size_bytes < backup.size_bytes {
-            return refused(format!(
+            return refused(message!(
                 "--size is less than the backup's {}",
                 format_bytes(backup.size_bytes)
             ));
@@ -292,7 +293,7 @@ impl Backups {
         if let Err(error) = fill.await {
             repository.unlocked().await;
             if volume.stop().await.unwrap_or(true) {
-                observer.note(&format!(
+                observer.note(&message!(
                     "restore {} again to resume, name another backup, or run `weft volume delete {partial}`",
                     backup.name
                 ));
@@ -304,7 +305,7 @@ impl Backups {
             && manifest.is_scheduled()
             && map.backup_schedules(restored).is_empty()
         {
-            observer.note(&format!(
+            observer.note(&message!(
                 "the original had scheduled backups, and no schedule covers volume {name}; add one with `weft backup \
                  schedule set {name}`"
             ));

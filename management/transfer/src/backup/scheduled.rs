@@ -206,7 +206,7 @@ impl Work {
         let pruned = pruning.await;
         match &pruned {
             Ok(pruned) => outcomes.push(BackupOutcome::Pruned {
-                error: pruned.obstacle.clone(),
+                error: pruned.obstacle.clone().map(String::from),
             }),
             // A backup by hand, or of another cluster.
             Err(error) if error.is_locked() => {}

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use weft_client::{Client, Error, ErrorKind, Result};
+use weft_message::message;
 use weft_state::ClusterMap;
 use weft_state::services::replication::{
     Group, Outcome, POINT_GAP_SECONDS, Pairing, PointId, ReplicationCommand, Site, Step,
@@ -79,7 +80,7 @@ impl Attempt {
         let outcome = if is_harmless {
             Outcome::Idle
         } else {
-            Outcome::Failed(error.to_string())
+            Outcome::Failed(error.to_string().into())
         };
         let reported = async {
             let map = self.link.own.map().await?;
@@ -196,8 +197,11 @@ impl Attempt {
             .with_timeout(OWNER_TIMEOUT)
             .map_once(is_settled)
             .await;
-        let unserved =
-            || Error::refused("a volume does not complete its snapshot; see `weft health` at that site");
+        let unserved = || {
+            Error::refused(message!(
+                "a volume does not complete its snapshot; see `weft health` at that site"
+            ))
+        };
         let site = map.and_then(|map| map.and_then(|map| map.as_site()).ok_or_else(unserved));
         site.map_err(of_peer(&self.link.peer))
     }
@@ -231,7 +235,7 @@ impl Attempt {
                 return Ok((point, taken_at));
             }
         }
-        Err(failed(Error::refused(format!(
+        Err(failed(Error::refused(message!(
             "the group's snapshot was aborted {TAKES_MAX} times, because an owner was slow; see `weft health` at that site, and take a \
              lost volume out with `weft replication delete {} --volume VOLUME --force`",
             self.name
@@ -252,7 +256,8 @@ impl Attempt {
             .map_once(is_over)
             .await?;
         map.ok_or_else(|| {
-            Error::refused(format!("a replica does not complete its {what}")).with_hint("see `weft health`")
+            Error::refused(format!("a replica does not complete its {what}"))
+                .with_hint(message!("see `weft health`"))
         })
     }
 

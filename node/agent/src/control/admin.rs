@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status};
+use weft_message::Message;
 use weft_metadata::access::Origin;
+use weft_metadata::status::status_with;
 use weft_proto::grpc::admin::admin_server::Admin;
 use weft_proto::grpc::admin::{
     AddDriveReply, AddDriveRequest, AttachGuestReply, AttachGuestRequest, DetachGuestReply,
@@ -41,16 +43,16 @@ pub(crate) type ReplySender<T> = oneshot::Sender<Result<T, AdminError>>;
 #[derive(Debug)]
 pub(crate) enum AdminError {
     /// The request cannot be fulfilled. The message names the object, the value and the remedy.
-    Precondition(String),
+    Precondition(Message),
     /// The metadata service did not reply.
-    Unavailable(String),
+    Unavailable(Message),
 }
 
 impl From<AdminError> for Status {
     fn from(error: AdminError) -> Self {
         match error {
-            AdminError::Precondition(message) => Self::failed_precondition(message),
-            AdminError::Unavailable(message) => Self::unavailable(message),
+            AdminError::Precondition(message) => status_with(tonic::Code::FailedPrecondition, &message),
+            AdminError::Unavailable(message) => status_with(tonic::Code::Unavailable, &message),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! How an agent gets its first certificate: by beginning a secure cluster, or by joining one with a token.
 
 use anyhow::Context as _;
+use weft_message::message;
 use weft_metadata::client::MetadataClient;
 use weft_metadata::service::MetadataService;
 use weft_proto::grpc::admin::JoinRequest;
@@ -45,7 +46,9 @@ impl ControlPlane {
         let Some(administrator) = administrator else {
             anyhow::ensure!(
                 issuer.trust_list().cluster.is_none(),
-                "an interrupted `weft init` has begun a secure cluster here; run it again without --open"
+                message!(
+                    "an interrupted `weft init` has begun a secure cluster here; run it again without --open"
+                )
             );
             self.security.set_open();
             return Ok(None);

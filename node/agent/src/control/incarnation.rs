@@ -12,6 +12,7 @@ use tokio::sync::{mpsc, watch};
 use weft_common::data_thread::DataThread;
 use weft_common::supervisor;
 use weft_incarnation::fabric::IncarnationIdentity;
+use weft_message::message;
 use weft_metadata::client::{ClientError, MetadataClient};
 use weft_metadata::service::{self, Admission, Exclusion, LIVE_ELSEWHERE_TIMEOUT};
 use weft_proto::id::{HostId, IncarnationId, NodeId};
@@ -253,7 +254,7 @@ where
             {
                 return Err(Refusal::Invalid {
                     field: "data_dir".to_owned(),
-                    reason: format!("{message}; move data_dir away, start the agent and run `weft join`"),
+                    reason: message!("{message}; move data_dir away, start the agent and run `weft join`"),
                 });
             }
             Err(error) => {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use weft_message::message;
 use weft_metadata::client::{ClientError, MetadataClient};
 use weft_metadata::service::{self, MetadataService, ServiceError};
 use weft_proto::band::Geometry;
@@ -184,9 +185,9 @@ impl ControlPlane {
             None => client.map().await,
         };
         if let (None, Err(ClientError::Denied { .. })) = (&token, &map) {
-            bail!(
+            bail!(message!(
                 "the cluster is secure; run `weft join` with an administrator's credential, or with --token-file"
-            );
+            ));
         }
         let map = map.with_context(|| format!("read the cluster map from {}", seeds.join(", ")))?;
         let cluster = map
@@ -244,12 +245,16 @@ impl ControlPlane {
         let NodeIdentity { cluster, node, .. } = membership.identity;
         ensure!(
             request.if_not_exists,
-            "this agent is already node {node} of cluster {cluster}; pass --if-not-exists to accept that. {}",
-            self.how_to_leave()
+            message!(
+                "this agent is already node {node} of cluster {cluster}; pass --if-not-exists to accept that. {}",
+                self.how_to_leave()
+            )
         );
         ensure!(
             request.administrator_key.is_empty() || self.security.phase() > weft_state::security::Phase::Open,
-            "this agent is already node {node} of the open cluster {cluster}; run `weft security enable`"
+            message!(
+                "this agent is already node {node} of the open cluster {cluster}; run `weft security enable`"
+            )
         );
         self.confirm_membership(membership, CONFIRM_TIMEOUT).await?.ok();
         let local = membership.service.as_ref();
@@ -300,11 +305,11 @@ impl ControlPlane {
             client.add_seeds(&seeds).await
         };
         match added {
-            Err(ClientError::AnotherCluster { last }) => bail!(
-                "this agent is already node {node} of cluster {cluster}, and --cluster names another one \
+            Err(ClientError::AnotherCluster { last }) => bail!(message!(
+                "this agent is already node {node} of cluster {cluster}, and the request is for another one \
                  ({last}). {}",
                 self.how_to_leave()
-            ),
+            )),
             added => added.with_context(|| {
                 format!("this agent was node {node} of cluster {cluster}, but cannot reach that cluster")
             })?,

@@ -51,7 +51,7 @@ impl MapFollower {
             tracing::error!(
                 drive = outdated.drive,
                 "the metadata is older than the drives, so no volume is served; {}",
-                weft_state::recovery::Outdated::REMEDY
+                weft_state::recovery::Outdated::remedy()
             );
         }
         self.threads.first.follow(map, |changed_volumes| {

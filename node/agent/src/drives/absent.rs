@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, ensure};
 use weft_block::label::Label;
+use weft_message::message;
 use weft_state::ClusterMap;
 use weft_state::recovery::DriveIdentity;
 
@@ -22,9 +23,11 @@ pub(super) fn expect_not_awaited(map: &ClusterMap, label: &Label) -> anyhow::Res
     };
     ensure!(
         !is_own || !map.awaits_drive(drive),
-        "the drive was missing when the cluster was recovered, and may hold data that the cluster lacks; to get that data \
+        message!(
+            "the drive was missing when the cluster was recovered, and may hold data that the cluster lacks; to get that data \
          back, have the drive in the configuration of a running agent, and run `weft recover` again. With --force, \
          `weft join` and `weft drive add` give the data up and add an empty drive"
+        )
     );
     Ok(())
 }

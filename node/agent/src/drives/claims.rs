@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
 use weft_block::label::Overwrite;
+use weft_message::message;
 use weft_proto::id::DriveId;
 use weft_state::command::{DriveCommand, Refusal};
 use weft_state::map::{ClusterMap, Drive, DriveHome};
@@ -122,18 +123,20 @@ async fn prepare_move(
     // Its former server may only be cut off, and still reach it.
     ensure!(
         local.drive.array().is_none() || overwrite == Overwrite::Forced,
-        "this LUN is drive {} of {}; if that server is to give it up, `weft drive add --force` moves it here with its data",
-        drive.name,
-        describe_home(map, drive)
+        message!(
+            "this LUN is drive {} of {}; if that server is to give it up, `weft drive add --force` moves it here with its data",
+            drive.name,
+            describe_home(map, drive)
+        )
     );
     let marks = records.write_marks(drive.id);
     if overwrite == Overwrite::Refused && marks.is_outdated(&local.device()).await? {
-        bail!(
+        bail!(message!(
             "this is an older copy of drive {} of {}; if the original is lost, `weft drive add --force` uses \
                  the copy and repairs it",
             drive.name,
             describe_home(map, drive)
-        );
+        ));
     }
     // A table from an earlier stay on this server has missed the registrations and fences since.
     discard_table(table)

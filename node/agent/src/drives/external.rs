@@ -16,6 +16,7 @@ use weft_client::view;
 use weft_common::secrets::chap_keys;
 use weft_incarnation::local_drive::RESERVATION;
 use weft_initiator::{ConnectError, ConnectOptions, Controller, HostIdentity, Keyring, ReservationError};
+use weft_message::message;
 use weft_metadata::client::MetadataClient;
 use weft_proto::band::DriveClass;
 use weft_proto::fabrics::TransportType;
@@ -307,15 +308,15 @@ impl Target {
         let host = &self.hostnqn;
         match error {
             ConnectError::AuthenticationRequired => {
-                anyhow!("{error}; give its secret with --dhchap-secret-file")
+                anyhow!(message!("{error}; give its secret with --dhchap-secret-file"))
             }
             ConnectError::HostRejected(_) | ConnectError::ControllerRejected(_) | ConnectError::NotMutual => {
                 anyhow!("{error}; check the secrets that the target has for host {host}")
             }
             ConnectError::Refused(status) if status.code() == Status::CONNECT_INVALID_HOST => {
-                anyhow!(
+                anyhow!(message!(
                     "{error}; allow host {host} at the target, and the others that `weft drive secret hosts` lists"
-                )
+                ))
             }
             error => error.into(),
         }
@@ -419,7 +420,7 @@ impl Connected {
 }
 
 fn needs_force(error: LabelError) -> anyhow::Error {
-    anyhow!("{error}; use --force to overwrite it")
+    anyhow!(message!("{error}; use --force to overwrite it"))
 }
 
 /// Adds the likely cause to the failure of a Preempt and Abort.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, anyhow};
 use weft_block::Device;
 use weft_block::label::{self, LabelError, Overwrite};
+use weft_message::message;
 use weft_proto::id::DriveId;
 use weft_proto::units::{MIB, format_bytes};
 use weft_state::command::DriveCommand;
@@ -54,7 +55,7 @@ pub(super) async fn grow(
         }
     };
     let end_mib = grown.map_err(|error| match error {
-        LabelError::Overwritten(_) => anyhow!("{error}; `weft drive add --force` overwrites it"),
+        LabelError::Overwritten(_) => anyhow!(message!("{error}; `weft drive add --force` overwrites it")),
         error => error.into(),
     });
     let end_mib = end_mib.with_context(context)?;

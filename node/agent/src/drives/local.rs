@@ -12,6 +12,7 @@ use weft_block::label::{
     self, AuthenticationKey, ForeignData, Found, Label, LabelError, Overwrite, write_mark,
 };
 use weft_common::config::DriveConfig;
+use weft_message::message;
 use weft_proto::band::DriveClass;
 use weft_proto::id::{ClusterId, DriveId, DriveUuid, NodeId};
 use weft_state::map::Cluster;
@@ -240,11 +241,11 @@ impl LocalDrive {
             };
             free.map_err(|error| match error {
                 LabelError::OtherCluster { .. } => anyhow!(
-                    "{}: {error}; if that cluster has lost its data directories, `weft recover` brings its data back; \
+                    message!("{}: {error}; if that cluster has lost its data directories, `weft recover` brings its data back; \
                      use --force to overwrite it",
                     context()
-                ),
-                _ => anyhow!("{}: {error}; use --force to overwrite it", context()),
+                )),
+                _ => anyhow!(message!("{}: {error}; use --force to overwrite it", context())),
             })?;
         }
         self.fresh_label(cluster).with_context(context).map(|_| ())
@@ -358,8 +359,12 @@ impl LocalDrive {
     pub(crate) fn expect_label(&self) -> anyhow::Result<DriveUuid> {
         match &*self.label.borrow() {
             Ok(found) => Ok(found.label.drive_uuid),
-            Err(LabelError::Absent) => bail!("it has no label; add it with `weft drive add --path`"),
-            Err(error) => bail!("{error}; `weft drive add --path … --force` overwrites it"),
+            Err(LabelError::Absent) => {
+                bail!(message!("it has no label; add it with `weft drive add --path`"))
+            }
+            Err(error) => bail!(message!(
+                "{error}; `weft drive add --path … --force` overwrites it"
+            )),
         }
     }
 
@@ -388,8 +393,7 @@ pub(super) async fn ensure_label(
         if let Some(data) = foreign_data(device, &found).await? {
             ensure!(
                 force,
-                "{}; use --force to overwrite it",
-                LabelError::Overwritten(data)
+                message!("{}; use --force to overwrite it", LabelError::Overwritten(data))
             );
             tracing::warn!(uuid = %found.label.drive_uuid, %data, "overwriting foreign data because of --force");
             // The other program may have overwritten chunks too. A write mark of 0 makes the drive outdated, so it is

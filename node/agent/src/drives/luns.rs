@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use weft_block::drive::Reserved;
 use weft_block::label::{self, LabelError};
+use weft_message::message;
 use weft_proto::id::{ClusterId, NodeId};
 use weft_state::ClusterMap;
 use weft_state::map::DriveHome;
@@ -61,11 +62,11 @@ impl LocalDrive {
                  clear the reservation with `sg_persist`",
                 array.target
             ),
-            Reserved::ByAnother => bail!(
+            Reserved::ByAnother => bail!(message!(
                 "{path} is a LUN of {} that another server has reserved; if that no longer uses it, take it with `weft drive \
                  add --force`",
                 array.target
-            ),
+            )),
             Reserved::Unsupported => self.is_unreservable.set(true),
         }
         self.is_reserved.set(true);
@@ -115,9 +116,11 @@ impl LocalDrive {
     pub(super) fn expect_reserved(&self, is_known: bool) -> anyhow::Result<()> {
         ensure!(
             is_known || !self.lacks_reservation(),
-            "{} is a LUN that cannot be reserved, so another server could overwrite it; use a whole iSCSI LUN without multipath on \
+            message!(
+                "{} is a LUN that cannot be reserved, so another server could overwrite it; use a whole iSCSI LUN without multipath on \
              a target with SCSI reservations, or let the array admit only this server and run `weft drive add --allow-unreserved`",
-            self.path.display()
+                self.path.display()
+            )
         );
         Ok(())
     }

@@ -9,6 +9,7 @@ use weft_block::drive::names;
 use weft_block::label::Label;
 use weft_client::view;
 use weft_common::config::DriveConfig;
+use weft_message::message;
 use weft_metadata::client::{ClientError, MetadataClient};
 use weft_proto::band::DriveClass;
 use weft_proto::grpc::admin::{AddDriveReply, AddDriveRequest, add_drive_request};
@@ -200,7 +201,7 @@ impl ControlPlane {
         };
         let source = request
             .source
-            .context("no drive was given; pass --path or --nvme-tcp")?;
+            .ok_or_else(|| message!("no drive was given; pass --path or --nvme-tcp"))?;
         if let Some(grown) = self
             .grow_in_service(&map, source.clone(), given, request.force)
             .await?

@@ -51,7 +51,10 @@ impl Session {
             let tls = tls && attachment.transport.is_tcp();
             match self.secure_attachment(control, attachment, tls).await {
                 Ok(kinds) => row.secrets = Some(kinds),
-                Err(Failure::Error(exit, message)) if exit != Exit::Unreachable => {
+                Err(failure)
+                    if let Ok((exit, message)) = failure.error()
+                        && exit != Exit::Unreachable =>
+                {
                     row.error = Some(message);
                     verdict = Err(Failure::Verdict(exit.code()));
                 }

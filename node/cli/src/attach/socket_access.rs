@@ -8,7 +8,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use weft_state::names::shell_word;
+use weft_message::shell_word;
 
 /// The users under which distributions run QEMU unless `qemu.conf` names another.
 const DEFAULT_USERS: [&str; 2] = ["libvirt-qemu", "qemu"];

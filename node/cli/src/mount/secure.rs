@@ -45,7 +45,9 @@ impl Session {
         for local in &locals {
             match self.secure_connection(&map, &host, local).await {
                 Ok(done) => secured.push(done),
-                Err(Failure::Error(_, reason)) => failures.push(format!("{local}: {reason}")),
+                Err(failure) if let Ok((_, reason)) = failure.error() => {
+                    failures.push(format!("{local}: {reason}"))
+                }
                 Err(verdict) => return Err(verdict),
             }
         }

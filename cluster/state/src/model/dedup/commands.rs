@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use weft_message::message;
 use weft_proto::band::Geometry;
 use weft_proto::dedup::STORE_BYTES;
 use weft_proto::id::{Epoch, PoolId, VolumeId};
@@ -211,14 +212,14 @@ impl ClusterState {
         let found = self.map.pools.get(&pool).ok_or(Refusal::NoSuchPool(pool))?;
         let name = &found.name;
         if !found.dedup {
-            return Err(conflict(format!(
+            return Err(conflict(message!(
                 "de-duplication is off in pool {name}; run `weft pool set {name} --dedup on` first"
             )));
         }
         if self.is_restoring() {
-            return Err(conflict(
-                "`weft recover` has not finished; try again afterwards".to_owned(),
-            ));
+            return Err(conflict(message!(
+                "`weft recover` has not finished; try again afterwards"
+            )));
         }
         let volumes = self
             .map

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use weft_message::Message;
 use weft_proto::id::{ClusterId, NodeId, VolumeId};
 
 use super::{Cycle, PointId};
@@ -59,7 +60,7 @@ pub enum Outcome {
     /// The other site is demoted at this point, which the group has.
     Final(PointId),
     /// The attempt has failed for this reason.
-    Failed(String),
+    Failed(Message),
 }
 
 /// A change of replication. `seed` is random, and yields the UUIDs of the new snapshots. The leader sets `at`.

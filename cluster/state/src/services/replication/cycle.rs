@@ -308,7 +308,7 @@ impl ClusterState {
 impl Replication {
     fn note_attempt(&mut self, request: u64, outcome: &Outcome) {
         self.error = match outcome {
-            Outcome::Failed(reason) => Some(one_line(reason.clone())),
+            Outcome::Failed(reason) => Some(one_line(reason.as_str().to_owned())),
             Outcome::Idle | Outcome::Final(_) => None,
         };
         let Some(replica) = &mut self.replica else { return };

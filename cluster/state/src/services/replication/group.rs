@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weft_message::{Message, message};
 use weft_proto::id::{NodeId, VolumeId};
 
 use super::{Plan, PointId, Replica, Replication};
@@ -59,7 +60,7 @@ impl ClusterMap {
 
     pub(super) fn known_group(&self, name: &str) -> Result<Group<'_>, Refusal> {
         let missing = || {
-            conflict(format!(
+            conflict(message!(
                 "there is no replication {name}; see `weft replication status`"
             ))
         };
@@ -91,10 +92,10 @@ impl Volume {
     }
 
     /// Returns the advice for a replica with blocks that cannot be read, or `None` for another volume.
-    pub(crate) fn repair_of_replica(&self) -> Option<String> {
+    pub(crate) fn repair_of_replica(&self) -> Option<Message> {
         self.services.replica()?;
         let group = &self.services.replication.as_ref()?.group;
-        Some(format!(
+        Some(message!(
             "while the other site has the primary, run `weft replication sync {group} --full --wait`, and then `weft scrub start {} --wait`",
             self.name
         ))
@@ -146,12 +147,13 @@ impl<'a> Group<'a> {
 
     /// Says that the group has no peer, and what to do.
     #[must_use]
-    pub fn lack_of_peer(&self) -> String {
+    pub fn lack_of_peer(&self) -> Message {
         if self.is_unstarted() {
-            "its creation was interrupted; repeat `weft replication create` with all its volumes and options"
-                .to_owned()
+            message!(
+                "its creation was interrupted; repeat `weft replication create` with all its volumes and options"
+            )
         } else {
-            format!(
+            message!(
                 "no peer is set; run `weft replication set {} --peer NAME`",
                 self.name()
             )
@@ -305,14 +307,14 @@ impl<'a> Group<'a> {
 
     /// Says which replica may lack blocks at the recovery point, and how to repair that.
     #[must_use]
-    pub fn damage(&self, map: &ClusterMap) -> Option<String> {
+    pub fn damage(&self, map: &ClusterMap) -> Option<Message> {
         let (point, _) = self.recovery_point()?;
         self.members.iter().find_map(|member| {
             let repair = member.repair_of_replica()?;
             let (_, snapshot) = member.services.ready_point(point)?;
             let holder = map.damage(member, Some(snapshot)).first()?.holder;
             let place = (holder.id != member.id).then(|| format!(" in {}", holder.name));
-            Some(format!(
+            Some(message!(
                 "replica {} may have lost data{}; {repair}",
                 member.name,
                 place.unwrap_or_default()
@@ -321,22 +323,22 @@ impl<'a> Group<'a> {
     }
 
     /// Says how the group goes on without a `member` that is not served.
-    pub(super) fn way_past(&self, member: &Volume) -> String {
+    pub(super) fn way_past(&self, member: &Volume) -> Message {
         let name = &member.name;
         let command = if member.has_unchecked_points() {
-            format!("delete it with `weft volume delete {name} --force`")
+            message!("delete it with `weft volume delete {name} --force`")
         } else {
-            format!(
+            message!(
                 "take it out with `weft replication delete {} --volume {name} --force`",
                 self.name()
             )
         };
-        format!("try again when {name} serves, or {command}")
+        message!("try again when {name} serves, or {command}")
     }
 
     pub(super) fn check_settled(&self) -> Result<(), Refusal> {
         self.unsettled_member().map_or(Ok(()), |member| {
-            Err(conflict(format!(
+            Err(conflict(message!(
                 "a snapshot of volume {} is being taken; {}",
                 member.name,
                 self.way_past(member)

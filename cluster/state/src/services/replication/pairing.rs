@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use weft_message::{Message, message};
 use weft_proto::id::{ClusterId, VolumeId};
 
 use super::{Cycle, Finished, Group, Outcome, PointId, ReplicationCommand};
@@ -79,7 +80,7 @@ impl ClusterMap {
     }
 
     /// Checks that this cluster may hold a replica of `source`, which is a volume of `site`.
-    pub fn check_source(&self, site: &Site, source: &Volume) -> Result<(), String> {
+    pub fn check_source(&self, site: &Site, source: &Volume) -> Result<(), Message> {
         let name = &source.name;
         let own = self.cluster.as_ref().map(|cluster| cluster.id);
         if let Some(record) = source
@@ -88,13 +89,13 @@ impl ClusterMap {
             .as_ref()
             .filter(|record| Some(record.partner) != own)
         {
-            return Err(format!(
+            return Err(message!(
                 "volume {name} is replicated to another cluster; run `weft replication delete {}` at its site first",
                 record.group
             ));
         }
         if source.services.is_encrypted() && !(site.is_secure && self.security.phase == Phase::Required) {
-            return Err(format!(
+            return Err(message!(
                 "volume {name} is encrypted, and travels only between secure clusters; run `weft security enable` at both sites"
             ));
         }
@@ -166,27 +167,32 @@ impl<'a> Group<'a> {
     ///
     /// # Errors
     /// The reason why the group cannot follow the site, and the way out.
-    pub fn pair_with(&self, map: &ClusterMap, site: &'a Site) -> Result<Pairing<'a>, String> {
+    pub fn pair_with(&self, map: &ClusterMap, site: &'a Site) -> Result<Pairing<'a>, Message> {
         let name = self.name();
         if site.cluster != self.record.partner {
-            return Err(format!(
+            return Err(message!(
                 "the peer is cluster {}, but {name} is paired with cluster {}; correct the peer's addresses",
-                site.cluster, self.record.partner
+                site.cluster,
+                self.record.partner
             ));
         }
         let own_cluster = map.cluster.as_ref().ok_or("this agent is in no cluster")?.id;
-        let pair = |own: &&'a Volume| {
+        let pair = |own: &&'a Volume| -> Result<_, Message> {
             let source = site.counterpart_of(own, own_cluster).ok_or_else(|| {
-                let force = if own.services.replica().is_some() { " --force" } else { "" };
-                format!(
+                let delete = if own.services.replica().is_some() {
+                    message!("`weft replication delete {name} --volume {} --force`", own.name)
+                } else {
+                    message!("`weft replication delete {name} --volume {}`", own.name)
+                };
+                message!(
                     "the peer has deleted its volume for {0} or ended its replication, or the credential does not name that \
-                     volume; correct that, or run `weft replication delete {name} --volume {0}{force}`",
+                     volume; correct that, or run {delete}",
                     own.name
                 )
             })?;
             map.check_source(site, source)?;
             if source.services.is_encrypted() && !own.services.is_encrypted() {
-                return Err(format!(
+                return Err(message!(
                     "the source of {} is encrypted, and the volume here is not",
                     own.name
                 ));
@@ -202,7 +208,7 @@ impl<'a> Group<'a> {
             })
         };
         Ok(Pairing {
-            pairs: self.members.iter().map(pair).collect::<Result<_, String>>()?,
+            pairs: self.members.iter().map(pair).collect::<Result<_, _>>()?,
             group: self.clone(),
             own_cluster,
             own_level: map.level,
@@ -239,7 +245,7 @@ impl Pair<'_> {
     }
 
     /// Says why the replica may be a better copy than its source, and how an operator chooses between the two.
-    fn doubt(&self, group: &Group<'_>) -> Option<String> {
+    fn doubt(&self, group: &Group<'_>) -> Option<Message> {
         let source = &self.source.services;
         let seen_points = self.own.services.replica()?.source_points;
         if source.replica().is_some_and(|replica| replica.yielded.is_none()) {
@@ -257,21 +263,22 @@ impl Pair<'_> {
         let (cause, to_follow) = if source.is_in_doubt() {
             (
                 "may lack writes",
-                format!("run `weft volume set {name} --unlabel {IN_DOUBT}` there"),
+                message!("run `weft volume set {name} --unlabel {IN_DOUBT}` there"),
             )
         } else if has_gone_back {
             (
                 "has gone back in time",
-                format!(
+                message!(
                     "run `weft replication delete {own} --force`, rename or delete its volumes, and create new replicas"
                 ),
             )
         } else {
             return None;
         };
-        let to_keep =
-            point.map(|_| "; to keep this site's data, demote that site, and promote this one with --force");
-        Some(format!(
+        let to_keep = point.map(|_| {
+            message!("; to keep this site's data, demote that site, and promote this one with --force")
+        });
+        Some(message!(
             "the other site's volume {cause}, so nothing is copied. To follow it, {to_follow}{}",
             to_keep.unwrap_or_default()
         ))
@@ -338,7 +345,7 @@ impl Pairing<'_> {
             .then_some(point)
     }
 
-    fn doubt(&self) -> Option<String> {
+    fn doubt(&self) -> Option<Message> {
         self.pairs.iter().find_map(|pair| pair.doubt(&self.group))
     }
 
@@ -363,7 +370,7 @@ impl Pairing<'_> {
     #[must_use]
     pub fn next_step(&self) -> Step {
         let group = &self.group;
-        let failed = |reason: String| Step::Report(Outcome::Failed(reason));
+        let failed = |reason: Message| Step::Report(Outcome::Failed(reason));
         let primaries = self.sources().filter(|source| source.replica().is_none()).count();
         if group.is_primary() && primaries > 0 {
             return failed(group.has_two_primaries());
@@ -389,10 +396,9 @@ impl Pairing<'_> {
             return Step::Take;
         }
         if primaries > 0 {
-            return failed(
+            return failed(message!(
                 "only some volumes are primaries at the other site; see `weft replication status` there"
-                    .into(),
-            );
+            ));
         }
         self.step_without_primary()
     }
@@ -400,7 +406,7 @@ impl Pairing<'_> {
     fn step_without_primary(&self) -> Step {
         let is_demoted = self.group.yielded().is_some();
         let tie = || {
-            Step::Report(Outcome::Failed(format!(
+            Step::Report(Outcome::Failed(message!(
                 "neither site has a primary; run `weft replication promote {} --force` at the site that is to serve",
                 self.group.name()
             )))
@@ -505,7 +511,7 @@ impl Pairing<'_> {
         taken_at: u64,
         request: u64,
         writer: u64,
-    ) -> Result<ReplicationCommand, String> {
+    ) -> Result<ReplicationCommand, Message> {
         self.doubt().map_or(Ok(()), Err)?;
         let recovery_point = self.recovery_point();
         // A target that was taken before a request does not answer that request.
@@ -570,7 +576,7 @@ impl Pairing<'_> {
     ///
     /// # Errors
     /// Why a promotion needs force.
-    pub fn planned_promotion(&self) -> Result<PointId, String> {
+    pub fn planned_promotion(&self) -> Result<PointId, Message> {
         self.doubt().map_or(Ok(()), Err)?;
         let is_followed = |point: &PointId| match self.next_step() {
             Step::Copy(_) => true,
@@ -583,7 +589,7 @@ impl Pairing<'_> {
             _ if !self.group.is_replica() => Err(self.group.is_half_promoted()),
             _ => {
                 let record = self.sources().find_map(|source| source.replication.as_ref());
-                Err(format!(
+                Err(message!(
                     "the other site is not demoted; run `weft replication demote {}` there first",
                     record.map_or(self.group.name(), |record| &record.group)
                 ))

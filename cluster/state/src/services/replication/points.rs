@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weft_message::message;
 use weft_proto::id::{ClusterId, SnapshotId, VolumeId};
 
 use super::{Group, INTERVAL_SECONDS, POINT_GAP_SECONDS, Plan, PointId, Replication};
@@ -94,10 +95,12 @@ impl ClusterMap {
                 group.is_copying() || recovery_point.is_none_or(|(newest, _)| newest == point)
             });
         if is_needed {
-            return Err(conflict(format!(
+            return Err(conflict(message!(
                 "a promotion of replica {} may need the snapshot {}; the snapshot is deleted after the next cycle, or by \
                  `weft replication delete {}`",
-                volume.name, snapshot.name, record.group
+                volume.name,
+                snapshot.name,
+                record.group
             )));
         }
         Ok(())
@@ -191,9 +194,10 @@ impl ClusterState {
                 continue;
             };
             if record.partner != partner || *enrolled.get_or_insert(&record.group) != &record.group {
-                return Err(conflict(format!(
+                return Err(conflict(message!(
                     "volume {} is in another replication; run `weft replication delete {}` at its site first",
-                    volume.name, record.group
+                    volume.name,
+                    record.group
                 )));
             }
         }

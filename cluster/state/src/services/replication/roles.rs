@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use weft_message::{Message, message};
 use weft_proto::id::VolumeId;
 
 use super::points::{check_interval, check_point_id};
@@ -64,9 +65,10 @@ impl ClusterState {
         let mut members = 0;
         for (volume, record) in self.map.replication_records() {
             if record.lineage == replica.lineage {
-                return Err(conflict(format!(
+                return Err(conflict(message!(
                     "volume {} is already paired with that source; see `weft replication status {}`",
-                    volume.name, record.group
+                    volume.name,
+                    record.group
                 )));
             }
             if record.group != *name {
@@ -75,7 +77,7 @@ impl ClusterState {
             // A later member would lack the group's recovery point.
             let has_started = record.plan.peer.is_some() || !volume.services.snapshots.is_empty();
             if has_started || record.replica.is_none() || record.partner != replica.partner {
-                return Err(conflict(format!(
+                return Err(conflict(message!(
                     "replication {name} exists, and a group cannot grow; choose another name with --name"
                 )));
             }
@@ -130,11 +132,11 @@ impl ClusterState {
     pub(super) fn request_cycle(&mut self, name: &str, request: u64, is_full: bool) -> Result<bool, Refusal> {
         let group = self.map.known_group(name)?;
         let obstacle = if group.is_primary() {
-            "is the primary here; run the command at the other site".to_owned()
+            message!("is the primary here; run the command at the other site")
         } else if group.plan().peer.is_none() {
-            format!("cannot copy: {}", group.lack_of_peer())
+            message!("cannot copy: {}", group.lack_of_peer())
         } else if group.plan().is_paused {
-            format!("is paused; run `weft replication resume {name}`")
+            message!("is paused; run `weft replication resume {name}`")
         } else {
             let members = group.ids();
             return Ok(self.change_records(&members, |record| {
@@ -144,7 +146,7 @@ impl ClusterState {
                 }
             }));
         };
-        Err(conflict(format!("replication {name} {obstacle}")))
+        Err(conflict(message!("replication {name} {obstacle}")))
     }
 
     pub(super) fn demote(
@@ -171,7 +173,7 @@ impl ClusterState {
         if self.map.supports(Feature::UnservedMembers)
             && let Some(member) = due.iter().find(|member| self.lacks_drives(member))
         {
-            return Err(conflict(format!(
+            return Err(conflict(message!(
                 "volume {} lacks too many drives to take its final point; {}",
                 member.name,
                 group.way_past(member)
@@ -294,7 +296,7 @@ impl ClusterState {
             .clone()
             .find(|member| waits_for_none && member.has_unchecked_points())
         {
-            return Err(conflict(format!(
+            return Err(conflict(message!(
                 "the recovered points of volume {} are being checked; {}",
                 member.name,
                 group.way_past(member)
@@ -372,7 +374,7 @@ fn check_demotion(group: &Group<'_>, term: u64) -> Result<(), Refusal> {
             return Err(conflict(group.is_half_promoted()));
         }
         if let Some(host) = allowed_hosts.first() {
-            return Err(conflict(format!(
+            return Err(conflict(message!(
                 "volume {name} is attached; stop its hosts and guests and detach each first, as with \
                  `weft volume detach {name} --host {host}`"
             )));
@@ -389,41 +391,41 @@ fn check_demotion(group: &Group<'_>, term: u64) -> Result<(), Refusal> {
 impl Group<'_> {
     /// Explains why a group without a recovery point cannot be promoted.
     #[must_use]
-    pub fn lacks_point(&self) -> String {
+    pub fn lacks_point(&self) -> Message {
         let name = self.name();
         if let Some(member) = self.unsettled_member() {
-            format!(
+            message!(
                 "volume {} has not confirmed its point; {}",
                 member.name,
                 self.way_past(member)
             )
         } else if self.yielded().is_some() {
-            format!("the demotion of {name} has not finished; run `weft replication demote {name}`")
+            message!("the demotion of {name} has not finished; run `weft replication demote {name}`")
         } else if self.is_replica() {
-            format!("replication {name} has no complete point yet; wait for its first copy")
+            message!("replication {name} has no complete point yet; wait for its first copy")
         } else {
-            format!(
+            message!(
                 "only some volumes of {name} are promoted, and their common point is deleted; `weft replication delete {name} --force` makes the other volumes usable"
             )
         }
     }
 
-    pub(super) fn may_have_a_successor(&self) -> String {
-        format!(
+    pub(super) fn may_have_a_successor(&self) -> Message {
+        message!(
             "{} was demoted here and has got no newer point, so the other site may be the primary",
             self.name()
         )
     }
 
-    pub(super) fn is_half_promoted(&self) -> String {
+    pub(super) fn is_half_promoted(&self) -> Message {
         let name = self.name();
-        format!("only some volumes of {name} are promoted; run `weft replication promote {name} --force`")
+        message!("only some volumes of {name} are promoted; run `weft replication promote {name} --force`")
     }
 }
 
 impl Group<'_> {
-    pub(super) fn has_two_primaries(&self) -> String {
-        format!(
+    pub(super) fn has_two_primaries(&self) -> Message {
+        message!(
             "both sites have a primary; at the site that is to follow, detach its hosts and run `weft replication demote {}`",
             self.name()
         )
@@ -431,7 +433,7 @@ impl Group<'_> {
 
     /// Returns what keeps the group from being copied.
     #[must_use]
-    pub fn problem(&self) -> Option<String> {
+    pub fn problem(&self) -> Option<Message> {
         let mut records = self
             .members
             .iter()
@@ -439,6 +441,6 @@ impl Group<'_> {
         let is_contested = records.any(|record| record.is_contested);
         is_contested
             .then(|| self.has_two_primaries())
-            .or_else(|| self.record.error.clone())
+            .or_else(|| self.record.error.as_ref().map(Message::from))
     }
 }

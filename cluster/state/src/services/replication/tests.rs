@@ -25,7 +25,7 @@ fn replicated() -> Sites {
 
 fn failure(step: Step) -> String {
     match step {
-        Step::Report(Outcome::Failed(reason)) => reason,
+        Step::Report(Outcome::Failed(reason)) => reason.into(),
         other => panic!("{other:?}"),
     }
 }

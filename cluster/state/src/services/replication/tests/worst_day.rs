@@ -44,7 +44,7 @@ fn try_to_finish(site: &mut OneSite, member: usize) -> Option<String> {
     } else {
         let group = site.group();
         let Some((point, _)) = group.recovery_point() else {
-            return Some(group.lacks_point());
+            return Some(group.lacks_point().into());
         };
         group.promotion(point, true).into()
     };
