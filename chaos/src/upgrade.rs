@@ -288,15 +288,21 @@ impl<'a> Upgrade<'a> {
         Ok(())
     }
 
+    /// Returns the number in the ID of a volume or a node, such as 7 for `v7`.
+    fn number_of<T: std::str::FromStr>(&self, noun: &str, name: &str) -> anyhow::Result<T> {
+        let shown = self.agents.weft_json(&[noun, "show", name])?;
+        let number = shown["info"]["id"]
+            .as_str()
+            .and_then(|id| id.get(1..)?.parse().ok());
+        number.with_context(|| format!("{noun} {name} has no ID"))
+    }
+
     fn volume_id(&self, name: &str) -> anyhow::Result<VolumeId> {
-        Ok(serde_json::from_value(
-            self.agents.weft_json(&["volume", "show", name])?["id"].take(),
-        )?)
+        self.number_of("volume", name).map(VolumeId)
     }
 
     fn node_id(&self, node: usize) -> anyhow::Result<NodeId> {
-        let mut shown = self.agents.weft_json(&["node", "show", &self.name(node)])?;
-        Ok(serde_json::from_value(shown["node"]["id"].take())?)
+        self.number_of("node", &self.name(node)).map(NodeId)
     }
 
     fn leader_address(&self) -> anyhow::Result<String> {

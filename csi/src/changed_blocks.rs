@@ -6,7 +6,6 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tonic::{Request, Response, Status};
 use weft_client::{ByteRange, Client, Contents};
 use weft_proto::units::BLOCK_BYTES;
-use weft_state::ClusterMap;
 
 use crate::proto::snapshot_metadata_server::SnapshotMetadata;
 use crate::proto::{AllocatedBlocksRequest, BlockList, BlockRange, ChangedBlocksRequest};
@@ -76,11 +75,15 @@ impl Listing {
 }
 
 impl ChangedBlocksService {
-    async fn open(&self, map: &ClusterMap, id: &str) -> Result<Contents> {
-        let found = snapshots::find(map, id);
-        let (volume, _, snapshot) =
-            found.ok_or_else(|| Status::not_found(format!("snapshot {id:?} not found")))?;
-        let name = format!("{}@{}", volume.name, snapshot.name);
+    async fn open(&self, id: &str) -> Result<Contents> {
+        let volumes = self
+            .client
+            .records(Some(&snapshots::scope([id])))
+            .await
+            .map_err(status)?;
+        let found = snapshots::find(&volumes, id);
+        let snapshot = found.ok_or_else(|| Status::not_found(format!("snapshot {id:?} not found")))?;
+        let name = format!("{}@{}", snapshot.volume, snapshot.name);
         self.client
             .contents_by_uuid(&name, snapshot.uuid)
             .await
@@ -99,10 +102,9 @@ impl ChangedBlocksService {
             Ok(count) => count.min(RANGES_MAX),
             Err(_) => return Err(invalid(format!("max_results is {max_results}; use 0 or more"))),
         };
-        let map = self.client.map().await.map_err(status)?;
-        let target = self.open(&map, target).await?;
+        let target = self.open(target).await?;
         let base = match base {
-            Some(id) => Some(self.open(&map, id).await?),
+            Some(id) => Some(self.open(id).await?),
             None => None,
         };
         let size_bytes = target.size_bytes();

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tonic::{Code, Request, Response, Status};
-use weft_client::{Authentication, Client, HostSpec};
+use weft_client::values::{Holder, SecretChange, SecretSet};
+use weft_client::{Authentication, Client, HostSpec, VolumeRecord};
 use weft_message::Reason;
 use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
 use weft_proto::units::MIB;
-use weft_state::secrets::{Holder, SecretChange, SecretSet};
 
 use crate::parameters::Parameters;
 use crate::proof;
@@ -64,8 +64,8 @@ impl ControllerService {
         volumes::entry(details, &self.ids())
     }
 
-    async fn volume(&self, id: &str) -> Result<weft_state::map::Volume> {
-        volumes::find(&self.client.map().await.map_err(status)?, id).cloned()
+    async fn volume(&self, id: &str) -> Result<VolumeRecord> {
+        volumes::read(&self.client, id).await
     }
 
     /// Stores the secrets that a host lacks. Those that it has stay, because an administrator may be rotating them.
@@ -125,17 +125,15 @@ impl Controller for ControllerService {
             request::host_secrets(&request.secrets)?,
         );
         let _claim = self.busy.claim(id)?;
-        let map = self.client.map().await.map_err(status)?;
-        let volume = volumes::find(&map, id)?;
+        let volume = &self.volume(id).await?;
         let node =
             names::host_of_id(node).ok_or_else(|| Status::not_found(format!("node {node:?} not found")))?;
         let plain = node.plain();
         // The node stays with a name that it is connected by, or for which an administrator keeps secrets.
-        let is_plain = !map.issues_proofs()
-            || node == plain
+        let is_plain = node == plain
             || volume.allowed_hosts.contains(&plain)
             || !secrets.is_empty()
-            || map.has_secrets(&plain);
+            || !self.client.can_issue_proof(&plain).await.map_err(status)?;
         self.store_secrets(&plain, secrets).await.map_err(status)?;
         let host = if is_plain { plain.clone() } else { node.clone() };
         self.ids().insert(plain.clone(), node);
@@ -143,10 +141,7 @@ impl Controller for ControllerService {
             .check_transport(id, &host, self.transport)
             .await
             .map_err(status)?;
-        self.client
-            .check_served(&map, &volume.subnqn)
-            .await
-            .map_err(status)?;
+        self.client.check_served(&volume.subnqn).await.map_err(status)?;
         let mut publish_context = BTreeMap::new();
         if usage.filesystem.is_some() {
             if !usage.is_read_only && inspection::mark_if_blank(&self.client, volume).await? {
@@ -200,11 +195,8 @@ impl Controller for ControllerService {
     ) -> Reply<Empty> {
         let ControllerUnpublishRequest { volume_id, node_id } = request.get_ref();
         let _claim = self.busy.claim(required("volume_id", volume_id)?)?;
-        let map = self.client.map().await.map_err(status)?;
-        let hosts = map
-            .volume_named(volume_id)
-            .into_iter()
-            .flat_map(|volume| &volume.allowed_hosts);
+        let volume = self.client.record(volume_id).await.map_err(status)?;
+        let hosts = volume.iter().flat_map(|volume| &volume.allowed_hosts);
         // Without a node it means all of them, but not the hosts that others have attached.
         let node = names::host_of_id(node_id).map(|node| node.plain());
         let is_meant = |host: &&Nqn| {
@@ -213,11 +205,7 @@ impl Controller for ControllerService {
         for host in hosts.filter(is_meant).collect::<Vec<_>>() {
             unless_gone(self.client.detach_host(volume_id, host.as_str()).await)?;
         }
-        // An earlier call may have ended before the volume's owner confirmed its detach.
-        let confirmed = self
-            .client
-            .wait_for_withdrawals(&map, |volume| volume.name == *volume_id);
-        confirmed.await.map_err(status)?;
+        self.client.confirm_detachments(volume_id).await.map_err(status)?;
         Ok(Response::new(Empty {}))
     }
 
@@ -247,8 +235,17 @@ impl Controller for ControllerService {
     }
 
     async fn list_volumes(&self, request: Request<ListVolumesRequest>) -> Reply<ListVolumesResponse> {
-        let (request, mut all) = (request.get_ref(), self.client.volumes().await.map_err(status)?);
-        all.retain(|details| volumes::is_visible(&details.volume));
+        let request = request.get_ref();
+        // One more volume than the page holds shows whether another page follows.
+        let limit = usize::try_from(request.max_entries)
+            .ok()
+            .filter(|count| *count > 0);
+        let all = volumes::list(
+            &self.client,
+            request::page_start(&request.starting_token),
+            limit.map(|count| count + 1),
+        )
+        .await?;
         let (found, next_token) = page(
             all,
             |details| details.info.name.clone(),
@@ -376,9 +373,14 @@ impl Controller for ControllerService {
     }
 
     async fn list_snapshots(&self, request: Request<ListSnapshotsRequest>) -> Reply<ListSnapshotsResponse> {
-        let (request, map) = (request.get_ref(), self.client.map().await.map_err(status)?);
+        let request = request.get_ref();
+        let named = [&request.snapshot_id, &request.source_volume_id]
+            .into_iter()
+            .find(|id| !id.is_empty());
+        let scope = named.map(|id| snapshots::scope([id.as_str()]));
+        let volumes = self.client.records(scope.as_ref()).await.map_err(status)?;
         let matches = |wanted: &String, own: &String| wanted.is_empty() || wanted == own;
-        let mut all: Vec<Snapshot> = snapshots::all(&map).map(snapshots::describe).collect();
+        let mut all: Vec<Snapshot> = snapshots::all(&volumes).map(snapshots::describe).collect();
         all.retain(|own| {
             matches(&request.snapshot_id, &own.snapshot_id)
                 && matches(&request.source_volume_id, &own.source_volume_id)

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use tonic::{Request, Response, Status};
-use weft_client::Client;
-use weft_state::services::GROUP_VOLUMES_MAX;
+use weft_client::values::GROUP_VOLUMES_MAX;
+use weft_client::{Client, Scope};
 
 use crate::proto::group_controller_server::GroupController;
 use crate::proto::{
@@ -24,8 +24,9 @@ pub(crate) struct GroupService {
 
 impl GroupService {
     async fn members(&self, id: &str) -> Result<Vec<Snapshot>> {
-        let map = self.client.map().await.map_err(status)?;
-        let all = snapshots::all(&map).map(snapshots::describe);
+        let scope = Scope::default().and_snapshot(id);
+        let volumes = self.client.records(Some(&scope)).await.map_err(status)?;
+        let all = snapshots::all(&volumes).map(snapshots::describe);
         Ok(all.filter(|snapshot| snapshot.group_snapshot_id == id).collect())
     }
 
@@ -86,10 +87,11 @@ impl GroupController for GroupService {
             .collect::<Result<Vec<_>>>()?;
         let mut members = self.members(&id).await?;
         if members.is_empty() {
-            let map = self.client.map().await.map_err(status)?;
+            let scope = snapshots::scope(sources.iter().map(|id| id.as_str()));
+            let known = self.client.records(Some(&scope)).await.map_err(status)?;
             sources
                 .iter()
-                .try_for_each(|volume| volumes::find(&map, volume).map(drop))?;
+                .try_for_each(|volume| volumes::find(&known, volume).map(drop))?;
             let names = Vec::from_iter(sources.iter().copied());
             self.client
                 .create_snapshots_if_not_exist(&names, &id)

@@ -1,9 +1,8 @@
 //! What the controller reads of a volume's contents, through its owner, for nodes that cannot ask the cluster.
 
-use weft_client::{ByteRange, Client, Contents, ErrorKind};
+use weft_client::{ByteRange, Client, Contents, ErrorKind, VolumeRecord};
 use weft_host::format;
 use weft_host::superblock::{BLOCK_BYTES, Superblock};
-use weft_state::map::Volume;
 
 use crate::request::{Result, failed, status};
 
@@ -14,7 +13,7 @@ async fn read_block(contents: &Contents, offset: u64) -> weft_client::Result<Vec
 
 /// Gives a volume the blank mark if it holds no data, and takes a mark away that is no longer true. Returns whether it
 /// now has data or the mark. If it has neither, its node has to read all of it.
-pub(crate) async fn mark_if_blank(client: &Client, volume: &Volume) -> Result<bool> {
+pub(crate) async fn mark_if_blank(client: &Client, volume: &VolumeRecord) -> Result<bool> {
     let contents = client.contents(&volume.name).await.map_err(status)?;
     let first = read_block(&contents, 0).await.map_err(status)?;
     let is_marked = first == format::blank_mark();

@@ -33,8 +33,8 @@ use anyhow::{Context as _, ensure};
 use tokio::net::{UnixListener, UnixStream};
 use tokio_stream::wrappers::UnixListenerStream;
 use weft_client::Client;
+use weft_client::values::Network;
 use weft_host::Host;
-use weft_state::hosts::Network;
 
 pub use calls::METRICS;
 use calls::Observed;

@@ -2,8 +2,8 @@
 
 use sha2::{Digest as _, Sha256};
 use weft_client::validate;
+use weft_client::values::CSI_PREFIX;
 use weft_proto::nqn::Nqn;
-use weft_state::hosts::CSI_PREFIX;
 
 /// An ID of the CSI has at most 128 bytes, and that of a snapshot is two names and `@`.
 const NAME_BYTES_MAX: usize = 63;

@@ -7,11 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tonic::{Request, Response, Status};
+use weft_client::values::{Kind, Network};
 use weft_host::{Host, Repairer, Target, check, filesystem, loop_device, mounts};
 use weft_proto::fabrics::TransportType;
 use weft_proto::tcp::Digests;
-use weft_state::hosts::Network;
-use weft_state::secrets::Kind;
 
 use crate::proof::{Access, NodeIdentity};
 use crate::proto::node_server::Node;

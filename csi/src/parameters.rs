@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use weft_client::{ExtraOptions, QosChange, VolumeChange, VolumeOptions, parse, validate};
+use weft_client::values::{Qos, labels};
+use weft_client::{ExtraOptions, QosChange, VolumeChange, VolumeOptions, VolumeRecord, parse, validate};
 use weft_proto::compression::Compression;
-use weft_state::labels;
-use weft_state::services::{Qos, Services};
 
 use crate::request::{Result, invalid};
 
@@ -135,7 +134,7 @@ impl Parameters {
 
     /// Returns the mutable parameters that differ from `current`. A class that only states the defaults thus also works
     /// in a cluster whose level lacks these features.
-    pub(crate) fn change_from(&self, current: &Services) -> VolumeChange {
+    pub(crate) fn change_from(&self, current: &VolumeRecord) -> VolumeChange {
         let mut change = VolumeChange::default();
         if self.qos.applied_to(current.qos) != current.qos {
             change.qos = self.qos;

@@ -9,12 +9,11 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use tonic::Status;
+use weft_client::values::{Kind, NETWORKS_MAX, Network};
 use weft_client::{Authentication, HostAttachment};
 use weft_proto::nqn::Nqn;
 use weft_security::sealing::{SealingKey, seal};
 use weft_security::{BootstrapSecret, files};
-use weft_state::hosts::{NETWORKS_MAX, Network};
-use weft_state::secrets::Kind;
 
 use crate::request::{Result, invalid};
 

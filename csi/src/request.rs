@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tonic::{Code, Response, Status};
+use weft_client::values::{Kind, SecretSet};
 use weft_client::{ErrorKind, parse_secret};
 use weft_host::filesystem;
 use weft_message::Reason;
 use weft_proto::nqn::escape;
 use weft_proto::units::MIB;
-use weft_state::secrets::{Kind, SecretSet};
 
 use crate::proto::{Capabilities, Capability, CapabilityType, CapacityRange, Mode, VolumeCapability};
 
@@ -194,6 +194,11 @@ impl Sizes {
     }
 }
 
+/// Returns the key after which a page starts.
+pub(crate) fn page_start(token: &str) -> Option<String> {
+    token.strip_prefix("after:").map(str::to_owned)
+}
+
 /// Returns the page of `all` that a request selects, and the token of the next.
 pub(crate) fn page<T>(
     mut all: Vec<T>,
@@ -203,9 +208,8 @@ pub(crate) fn page<T>(
 ) -> Result<(Vec<T>, String)> {
     let limit = usize::try_from(max_entries).map_err(|_| invalid("max_entries is negative"))?;
     if !token.is_empty() {
-        let after = token
-            .strip_prefix("after:")
-            .ok_or_else(|| Status::aborted("the starting token is not of this driver"))?;
+        let after =
+            page_start(token).ok_or_else(|| Status::aborted("the starting token is not of this driver"))?;
         all.retain(|item| *key(item) > *after);
     }
     all.sort_by_cached_key(&key);

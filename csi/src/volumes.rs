@@ -1,13 +1,10 @@
 //! Creating, changing and listing volumes.
 
 use tonic::{Code, Status};
-use weft_client::{Client, ErrorKind, ProtectionInfo, VolumeDetails, VolumeSpec, VolumeState};
+use weft_client::values::VolumeHealth;
+use weft_client::{Client, ErrorKind, ProtectionInfo, VolumeDetails, VolumeRecord, VolumeSpec, VolumeState};
 use weft_host::{filesystem, format};
 use weft_message::Reason;
-use weft_state::ClusterMap;
-use weft_state::map::Volume;
-use weft_state::model::Operation;
-use weft_state::redundancy::VolumeHealth;
 
 use crate::parameters::{Parameters, claim_labels};
 use crate::proto::{self, ContentSource, CreateVolumeRequest, VolumeCondition, VolumeEntry, VolumeStatus};
@@ -17,25 +14,53 @@ use crate::{inspection, names, snapshots};
 /// The size of a volume whose request names none.
 const DEFAULT_BYTES: u64 = 1 << 30;
 
-pub(crate) fn is_visible(volume: &Volume) -> bool {
-    volume.allows(Operation::Provision) && names::before_deletion(&volume.name).is_none()
+fn named<'a>(volumes: &'a [VolumeRecord], name: &str) -> Option<&'a VolumeRecord> {
+    volumes.iter().find(|volume| volume.name == name)
 }
 
-pub(crate) fn find<'a>(map: &'a ClusterMap, id: &str) -> Result<&'a Volume> {
-    let found = map.volume_named(id).filter(|volume| is_visible(volume));
+pub(crate) fn find<'a>(volumes: &'a [VolumeRecord], id: &str) -> Result<&'a VolumeRecord> {
+    let found =
+        named(volumes, id).filter(|volume| volume.is_provisioned && names::before_deletion(id).is_none());
     found.ok_or_else(|| Status::not_found(format!("volume {id:?} not found")))
 }
 
+pub(crate) async fn read(client: &Client, id: &str) -> Result<VolumeRecord> {
+    find(client.record(id).await.map_err(status)?.as_slice(), id).cloned()
+}
+
+/// Returns the volumes that Kubernetes may know, and whose names follow `after`: at least `limit`, if there are as many.
+pub(crate) async fn list(
+    client: &Client,
+    mut after: Option<String>,
+    limit: Option<usize>,
+) -> Result<Vec<VolumeDetails>> {
+    let (mut found, limit) = (Vec::new(), limit.unwrap_or(usize::MAX));
+    loop {
+        let page = client.volume_page(None, after, limit).await.map_err(status)?;
+        after = page
+            .last()
+            .filter(|_| page.len() == limit)
+            .map(|last| last.info.name.clone());
+        let is_known = |details: &VolumeDetails| {
+            details.is_provisioned() && names::before_deletion(&details.info.name).is_none()
+        };
+        found.extend(page.into_iter().filter(is_known));
+        if after.is_none() || found.len() >= limit {
+            return Ok(found);
+        }
+    }
+}
+
 /// Returns the volume and the snapshot that a new volume `name` starts as. The snapshot of a volume may not exist yet.
-fn source(map: &ClusterMap, name: &str, source: &ContentSource) -> Result<(String, String)> {
+fn source(volumes: &[VolumeRecord], name: &str, source: &ContentSource) -> Result<(String, String)> {
     match (&source.snapshot, &source.volume) {
         (Some(source), None) => {
-            let found = snapshots::find(map, &source.snapshot_id);
-            let (volume, _, snapshot) = found
+            let found = snapshots::find(volumes, &source.snapshot_id);
+            let snapshot = found
                 .ok_or_else(|| Status::not_found(format!("snapshot {:?} not found", source.snapshot_id)))?;
-            Ok((volume.name.clone(), snapshot.name.clone()))
+            Ok((snapshot.volume.clone(), snapshot.name.clone()))
         }
-        (None, Some(source)) => Ok((find(map, &source.volume_id)?.name.clone(), names::base(name))),
+        (None, Some(source)) => Ok((find(volumes, &source.volume_id)?.name.clone(), names::base(name))),
         _ => Err(invalid("the content source is neither a snapshot nor a volume")),
     }
 }
@@ -118,25 +143,30 @@ pub(crate) async fn create(
     let parameters = Parameters::parse(&request.parameters, &request.mutable_parameters)?;
     let requested = Sizes::of(request.capacity_range)?;
     let sizes = mountable_sizes(&usages, &requested, request.volume_content_source.is_some())?;
-    let map = client.map().await.map_err(status)?;
+    let given = request.volume_content_source.iter().flat_map(|given| {
+        let snapshot = given.snapshot.iter().map(|source| source.snapshot_id.as_str());
+        snapshot.chain(given.volume.iter().map(|source| source.volume_id.as_str()))
+    });
+    let scope = snapshots::scope(given.chain([name]));
+    let volumes = client.records(Some(&scope)).await.map_err(status)?;
     let source = request
         .volume_content_source
         .as_ref()
-        .map(|given| source(&map, name, given))
+        .map(|given| source(&volumes, name, given))
         .transpose()?;
-    if map.volume_named(&names::kept(name)).is_some() {
+    if named(&volumes, &names::kept(name)).is_some() {
         return Err(Status::already_exists(format!(
             "a deleted volume {name} still has snapshots; delete them, or use another name"
         )));
     }
-    let existing = map.volume_named(name);
+    let existing = named(&volumes, name);
     let mut spec = match &source {
         Some((volume, snapshot)) => {
             if existing.is_none() && *snapshot != names::base(name) {
                 check_source_type(client, &usages, &format!("{volume}@{snapshot}")).await?;
             } else if existing.is_none() {
                 check_source_type(client, &usages, volume).await?;
-                sizes.smallest(find(&map, volume)?.size_bytes)?;
+                sizes.smallest(find(&volumes, volume)?.size_bytes)?;
                 client
                     .create_snapshots_if_not_exist(&[volume], snapshot)
                     .await
@@ -157,13 +187,8 @@ pub(crate) async fn create(
         None => VolumeSpec::new(name, 0),
     };
     spec.apply(&parameters.options);
-    // A class without `ec` asks for its pool's erasure code, so a claim inherits only a code with as much parity.
-    if parameters.options.geometry.is_none()
-        && let Some((pool, inherited)) = map.pool_named(&spec.pool).zip(spec.geometry)
-        && inherited.m < pool.geometry.m
-    {
-        spec.geometry = None;
-        spec.no_redundancy = false;
+    if parameters.options.geometry.is_none() && source.is_some() {
+        client.raise_to_pool_parity(&mut spec).await.map_err(status)?;
     }
     if existing.is_some() {
         // An operator may have changed them since the first request.
@@ -212,8 +237,7 @@ pub(crate) async fn create(
 
 /// Gives a volume the limits and the compression of `parameters`.
 pub(crate) async fn change(client: &Client, id: &str, parameters: &Parameters) -> Result<()> {
-    let map = client.map().await.map_err(status)?;
-    let change = parameters.change_from(&find(&map, id)?.services);
+    let change = parameters.change_from(&read(client, id).await?);
     client.change_volume(id, &change).await.map(drop).map_err(status)
 }
 

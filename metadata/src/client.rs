@@ -43,7 +43,7 @@ use weft_state::events::Event;
 use weft_state::healing::QuarantinedChunk;
 use weft_state::health::ClusterHealth;
 use weft_state::propose::BandRequest;
-use weft_state::{BandPage, ClusterMap, Command, Level, Refusal, Reply};
+use weft_state::{BandPage, ClusterMap, Command, Level, Refusal, Reply, Scope};
 
 use self::peers::Peers;
 use crate::access::denial_reason;
@@ -263,20 +263,28 @@ impl MetadataClient {
 
     /// Returns the current cluster map.
     pub async fn map(&self) -> Result<ClusterMap, ClientError> {
-        self.read_map(false).await
+        self.read_map(QueryOption::None).await
+    }
+
+    /// Returns a map that has at least the volumes of `scope`.
+    pub async fn map_of(&self, scope: &Scope) -> Result<ClusterMap, ClientError> {
+        self.read_map(QueryOption::Scoped(scope)).await
     }
 
     /// Like [`Self::map`], for a caller that needs no volumes.
     pub async fn map_without_volumes(&self) -> Result<ClusterMap, ClientError> {
-        self.read_map(true).await
+        self.map_of(&Scope::default()).await
     }
 
-    async fn read_map(&self, without_volumes: bool) -> Result<ClusterMap, ClientError> {
-        let option = if without_volumes {
-            QueryOption::WithoutVolumes
-        } else {
-            QueryOption::None
-        };
+    /// Returns the health of at least the volumes of `scope`.
+    pub async fn health_of(&self, scope: &Scope) -> Result<ClusterHealth, ClientError> {
+        match self.query_with(Query::Health, QueryOption::Scoped(scope)).await? {
+            Answer::Health(health) => Ok(*health),
+            _ => Err(ClientError::Unexpected),
+        }
+    }
+
+    async fn read_map(&self, option: QueryOption<'_>) -> Result<ClusterMap, ClientError> {
         match self.query_with(Query::Map, option).await? {
             Answer::Map(map) => {
                 self.learn(&map);
@@ -491,19 +499,19 @@ impl MetadataClient {
     }
 
     /// A plain function that returns a boxed future, so that the decoder of every reply is compiled in this crate alone.
-    fn query_with(&self, query: Query, option: QueryOption) -> BoxFuture<'_, Result<Answer, ClientError>> {
+    fn query_with<'a>(
+        &'a self,
+        query: Query,
+        option: QueryOption<'a>,
+    ) -> BoxFuture<'a, Result<Answer, ClientError>> {
         self.query_now(query, option).boxed()
     }
 
-    async fn query_now(&self, query: Query, option: QueryOption) -> Result<Answer, ClientError> {
-        let query = envelope::seal(Kind::QUERY, &query);
+    async fn query_now(&self, query: Query, option: QueryOption<'_>) -> Result<Answer, ClientError> {
+        let request = query_request(query, option);
         let answer = self
             .ask(|mut stub| {
-                let request = grpc::QueryRequest {
-                    query: query.clone(),
-                    without_volumes: option == QueryOption::WithoutVolumes,
-                    probes_voters: option == QueryOption::ProbeVoters,
-                };
+                let request = request.clone();
                 async move {
                     let reply = stub.query(request).await?.into_inner();
                     attempt(reply.result.map(|result| match result {
@@ -548,6 +556,10 @@ impl MetadataClient {
                     outcome = asked => outcome,
                     () = self.another_leads(&address) => {
                         last = format!("{address} does not lead any more");
+                        continue;
+                    }
+                    () = self.another_replies_first(&address) => {
+                        last = format!("{address}: no answer in time");
                         continue;
                     }
                 };
@@ -675,6 +687,22 @@ impl MetadataClient {
         // Nothing panics while it holds the lock.
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn query_request(query: Query, option: QueryOption<'_>) -> grpc::QueryRequest {
+    let mut request = grpc::QueryRequest {
+        query: envelope::seal(Kind::QUERY, &query),
+        ..grpc::QueryRequest::default()
+    };
+    match option {
+        QueryOption::None => {}
+        QueryOption::ProbeVoters => request.probes_voters = true,
+        QueryOption::Scoped(scope) => {
+            request.scope = envelope::seal(Kind::QUERY, scope);
+            request.without_volumes = *scope == Scope::default();
+        }
+    }
+    request
 }
 
 fn stub(route: Route) -> Stub {

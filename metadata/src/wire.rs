@@ -12,7 +12,7 @@ use weft_state::health::ClusterHealth;
 use weft_state::propose::BandRequest;
 use weft_state::reserve::PoolSpace;
 use weft_state::security::{Grant, PublicKey, TrustList};
-use weft_state::{BandPage, ClusterMap, ClusterState, Command};
+use weft_state::{BandPage, ClusterMap, ClusterState, Command, Scope};
 
 /// What a client proposes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -133,9 +133,9 @@ impl Query {
 
 /// A variation of a query. It travels beside the query, so that a leader of an older release ignores it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum QueryOption {
+pub(crate) enum QueryOption<'a> {
     None,
-    WithoutVolumes,
+    Scoped(&'a Scope),
     ProbeVoters,
 }
 

@@ -14,9 +14,7 @@ BASE_PREFIX = "base-of-"
 
 def is_disposable(snapshot: Json) -> bool:
     """Whether a snapshot was taken for a schedule, a backup, an export or a clone, and not by a user."""
-    # Agents before 0.2.0 do not report `internal`.
-    is_automatic = snapshot.get("internal") or snapshot["schedule_seconds"] is not None
-    return bool(is_automatic or snapshot["name"].startswith(BASE_PREFIX))
+    return bool(snapshot["disposable"] or snapshot["name"].startswith(BASE_PREFIX))
 
 
 def delete(api: Client, name: str) -> None:

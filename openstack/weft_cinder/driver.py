@@ -137,13 +137,6 @@ class WeftDriver(driver.VolumeDriver):
     def _pool(self, name: str) -> Json:
         return self._api.call("GET", path("pools", name))
 
-    def _inherited_ec(self, source: str) -> str:
-        """Return the erasure code of a clone whose type names none: the source's, unless the pool's has more parity."""
-        pool = self._pool(self.configuration.weft_pool)
-        info = self._api.call("GET", path("volumes", source))
-        inherits = info["pool"] == pool["name"] and protection.parity(info["ec"]) >= protection.parity(pool["ec"])
-        return str((info if inherits else pool)["ec"])
-
     def _create(self, volume: Volume, wanted: Json, clone_of: str | None = None) -> None:
         new = specs.select(wanted, specs.AT_CREATION)
         no_flatten = new.pop("no_flatten", False)
@@ -152,7 +145,7 @@ class WeftDriver(driver.VolumeDriver):
             new.pop("block_bytes", None)
             new["clone_of"] = clone_of
             if "ec" not in new and not specs.is_temporary_clone(volume):
-                new["ec"] = self._inherited_ec(clone_of.partition("@")[0])
+                new["pool_parity"] = True
             if no_flatten:
                 new["no_flatten"] = True
         new |= {"name": volume.name, "size_bytes": volume.size * GIB, "pool": self.configuration.weft_pool}

@@ -187,7 +187,7 @@ subtest 'a disk is moved in and out' => sub {
     my $stream = pack('Q<', length $image) . $image;
     my $padded = pack('Q<', $MIB) . $image . "\0" x ($MIB - length $image);
     fails_with(qr/ends after 540572 of 540672 bytes/, sub { $import->(substr($stream, 0, -100), 'vm-500-disk-0') }, 'a short stream');
-    is_deeply([grep { /500/ } map { $_->{name} } @{ weft(qw(volume list)) }], [], 'leaves nothing');
+    is_deeply([grep { /500/ } map { $_->{info}{name} } @{ weft(qw(volume list)) }], [], 'leaves nothing');
     fails_with(qr/longer than/, sub { $import->("${stream}x", 'vm-500-disk-0') }, 'a long stream');
     is($import->($stream, '500/vm-500-disk-0.raw'), 'fast:vm-500-disk-0', 'import');
     fails_with(qr/exists/, sub { $import->($stream, 'vm-500-disk-0') }, 'no disk is overwritten');
@@ -207,7 +207,7 @@ subtest 'an import whose process is killed leaves no disk' => sub {
         POSIX::_exit(1);
     }
     close $input;
-    my $volumes = sub { [grep { /600/ } map { $_->{name} } @{ weft(qw(volume list)) }] };
+    my $volumes = sub { [grep { /600/ } map { $_->{info}{name} } @{ weft(qw(volume list)) }] };
     print {$sender} pack('Q<', 16 * $MIB), 'x' x (8 * $MIB);
     TestCluster::wait_until(sub { @{ $volumes->() } });
     kill 'KILL', $importer;

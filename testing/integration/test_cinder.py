@@ -239,7 +239,7 @@ class TestDriver(test.TestCase):
         self.cluster.weft("volume", "delete", probe)
         with pytest.raises(exception.VolumeBackendAPIException, match="the pool has no room for a copy"):
             self.clone(driver, source, encrypt="true")
-        assert {volume["name"] for volume in self.cluster.weft("volume", "list")} == {source.name, plain.name}
+        assert {volume["info"]["name"] for volume in self.cluster.weft("volume", "list")} == {source.name, plain.name}
         assert self.snapshots() == {f"base-of-{plain.name}"}
 
         assert not self.retype(driver, plain, ec="1+2", max_iops="500")

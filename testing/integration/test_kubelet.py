@@ -145,7 +145,7 @@ def test_a_pod_writes_to_a_cluster_that_the_chart_has_formed(kubernetes: Control
     settings = [f"--set={value}" for value in values]
     kubernetes.helm("install", "weft", CHART, "--create-namespace", "--wait", "--timeout=6m", *IMAGES, *settings)
     assert weft("security", "status")["phase"] == "required"
-    assert weft("node", "show", "node1")["node"]["rack"] == "west"
+    assert weft("node", "show", "node1")["info"]["rack"] == "west"
 
     claim = {"accessModes": ["ReadWriteOnce"], "storageClassName": "weft"}
     claim["resources"] = {"requests": {"storage": "128Mi"}}

@@ -137,7 +137,7 @@ def test_an_installation_forms_a_cluster_and_keeps_its_credentials(chart: Instal
     )
     chart.wait_until_formed()
     assert chart.weft("security", "status")["phase"] == "required"
-    racks = {node["name"]: node["rack"] for node in chart.weft("node", "list")}
+    racks = {node["info"]["name"]: node["info"]["rack"] for node in chart.weft("node", "list")}
     assert racks == {"n1": "r1", "n2": "r2", "n3": "r3"}
     assert listens(address("n2"), 8421)
     assert "cache_mib = 128" in next(chart.nodes.directory.glob("pods/*/configuration/agent.toml")).read_text()

@@ -165,7 +165,7 @@ impl Agent {
             self.shards
                 .get()?
                 .iter()
-                .map(|shard| shard.ownership.inspect())
+                .map(|shard| shard.ownership.inspect(|_| true))
                 .collect(),
         )
     }

@@ -261,8 +261,8 @@ impl Cluster {
         let arguments = ["--json", "volume", "list"];
         let volumes: Vec<Json> = serde_json::from_slice(&succeeded(&arguments, self.attempt(&arguments)?)?)?;
         let health = |volume: &Json| {
-            let spare = usize::try_from(volume["failures_to_spare"].as_u64()?).ok()?;
-            Some((volume["health"].as_str()?.to_owned(), spare))
+            let spare = usize::try_from(volume["info"]["failures_to_spare"].as_u64()?).ok()?;
+            Some((volume["info"]["health"].as_str()?.to_owned(), spare))
         };
         let all: Option<Vec<_>> = volumes.iter().map(health).collect();
         let weakest = all.and_then(|all| {

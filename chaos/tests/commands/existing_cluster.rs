@@ -63,7 +63,7 @@ fn volume_names(agents: &Agents) -> Vec<String> {
     let volumes = agents.weft_json(&["volume", "list"]).unwrap();
     let volumes = volumes.as_array().unwrap().iter();
     volumes
-        .map(|volume| volume["name"].as_str().unwrap().to_owned())
+        .map(|volume| volume["info"]["name"].as_str().unwrap().to_owned())
         .collect()
 }
 

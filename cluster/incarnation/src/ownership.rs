@@ -228,10 +228,11 @@ impl Ownership {
 
     /// What is shown to an operator of the volumes.
     #[must_use]
-    pub fn inspect(&self) -> serde_json::Value {
+    pub fn inspect(&self, is_wanted: impl Fn(VolumeId) -> bool) -> serde_json::Value {
         let map = self.map();
         let engines = self.engines.borrow();
-        let volumes = engines.iter().map(|(volume, engine)| {
+        let wanted = engines.iter().filter(|(volume, _)| is_wanted(**volume));
+        let volumes = wanted.map(|(volume, engine)| {
             let stats = engine.stats();
             let shown = serde_json::json!({
                 "epoch": engine.epoch().to_string(),

@@ -33,12 +33,13 @@ use serde::{Deserialize, Serialize};
 use weft_proto::id::{DriveId, NodeId, PoolId, VolumeId};
 
 use crate::capacity::PoolCapacity;
-use crate::model::Protection;
+use crate::map::Volume;
+use crate::model::{Operation, Protection};
 use crate::recovery::Outdated;
 use crate::redundancy::VolumeHealth;
 use crate::report::{AgentReport, HealingProgress, IoRates, Reports, TierWrites};
 use crate::time::Clocks;
-use crate::{ClusterMap, ClusterState};
+use crate::{ClusterMap, ClusterState, Scope};
 
 pub use check::{Check, Code, SUBJECTS_MAX, Severity};
 pub use dedup::Savings;
@@ -210,18 +211,9 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
     let unix_now = clocks.time;
     nodes::check_clocks(map, &clocks, &mut found);
     let voters_to_spare = nodes::check_voters(map, reports, raft, &mut found);
-    let mut volumes = volumes::assess_all(
-        state,
-        reports,
-        Margins::new(map, reports, voters_to_spare),
-        unix_now,
-        &mut found,
-    );
-    dedup::check_members(state, &mut volumes.volumes, &mut found);
-    protection::inherit(state, &mut volumes.volumes, &mut found);
-    let protection = state.protections(reports);
-    protection::count_copies(&protection, &mut volumes.volumes);
-    protection::check_gaps(map, &protection, |_| true, &mut found);
+    let all = Vec::from_iter(map.existing_volumes());
+    let margins = Margins::new(map, reports, voters_to_spare);
+    let (volumes, protection) = assess_data(state, &all, reports, margins, unix_now, &mut found);
     services::check_keys(map, reports, &mut found);
     services::check_filters(map, reports, &mut found);
     services::check_schedules(map, unix_now, &mut found);
@@ -246,13 +238,6 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
     let tiers = tiers::assess_all(state, &volumes.volumes, &mut found);
     let savings = dedup::assess_all(state, &volumes.volumes, &pools, &mut found);
     shutdown::check(map, reports, &mut found);
-    if map.shutdown.is_some() {
-        volumes.missing_drives.clear();
-        volumes
-            .volumes
-            .values_mut()
-            .for_each(|status| status.may_fail = None);
-    }
     ClusterHealth {
         tiers,
         savings,
@@ -260,6 +245,66 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
         clock_offsets: clocks.offsets,
         ..ClusterHealth::new(found, volumes, pools)
     }
+}
+
+/// Assesses only the volumes of `scope`, and returns only their findings. `reports` returns the agents' reports about the
+/// given volumes, or about all.
+pub fn assess_scope(
+    state: &ClusterState,
+    scope: &Scope,
+    reports: impl Fn(Option<&BTreeSet<VolumeId>>) -> Reports,
+    raft: &RaftView,
+    unix_now: u64,
+) -> ClusterHealth {
+    let map = &state.map;
+    let mut chosen = state.volumes_in(scope, |_| true);
+    chosen.retain(|volume| volume.allows(Operation::Maintain));
+    let assess_with = |reports: &Reports| {
+        let mut found = Findings::default();
+        let unix_now = Clocks::compare(unix_now, map, reports).time;
+        let voters_to_spare = nodes::check_voters(map, reports, raft, &mut Findings::default());
+        let margins = Margins::new(map, reports, voters_to_spare);
+        let (volumes, protection) = assess_data(state, &chosen, reports, margins, unix_now, &mut found);
+        let pools = map.pools.values().filter(|_| scope.has_pools);
+        let pools = pools.map(|pool| (pool.id, state.pool_capacity(pool, reports)));
+        ClusterHealth {
+            protection,
+            ..ClusterHealth::new(found, volumes, pools.collect())
+        }
+    };
+    if !scope.has_pools {
+        let health = assess_with(&reports(Some(&chosen.iter().map(|volume| volume.id).collect())));
+        // Whether a gap can close depends on the room that all volumes leave.
+        if health.protection.values().all(|verdict| verdict.gaps.is_empty()) {
+            return health;
+        }
+    }
+    assess_with(&reports(None))
+}
+
+/// Assesses the data of the `chosen` volumes, which must be in the order of their IDs and include their sources.
+fn assess_data(
+    state: &ClusterState,
+    chosen: &[&Volume],
+    reports: &Reports,
+    margins: Margins<'_>,
+    unix_now: u64,
+    found: &mut Findings,
+) -> (Volumes, BTreeMap<VolumeId, Protection>) {
+    let mut volumes = volumes::assess_all(state, chosen, reports, margins, unix_now, found);
+    dedup::check_members(state, chosen, &mut volumes.volumes, found);
+    protection::inherit(state, chosen, &mut volumes.volumes, found);
+    let protection = state.protections_of(chosen, reports);
+    protection::count_copies(&protection, &mut volumes.volumes);
+    protection::check_gaps(&state.map, &protection, |_| true, found);
+    if state.map.shutdown.is_some() {
+        volumes.missing_drives.clear();
+        volumes
+            .volumes
+            .values_mut()
+            .for_each(|status| status.may_fail = None);
+    }
+    (volumes, protection)
 }
 
 /// Assesses what the agent of `node` knows without a leader: the volumes that it serves, its own resources, and the

@@ -88,7 +88,7 @@ impl Volume {
         self.allowed_hosts.iter().chain(readers)
     }
 
-    fn has_host(&self, host: &Nqn) -> bool {
+    pub(crate) fn has_host(&self, host: &Nqn) -> bool {
         let mut snapshots = self.services.snapshots.values();
         self.allowed_hosts.contains(host) || snapshots.any(|snapshot| snapshot.allowed_hosts.contains(host))
     }

@@ -118,6 +118,8 @@ features! {
         UnservedMembers,
         /// The move of a replica or of a deleted volume needs consent for the retention that it would lose in a later role.
         ConsentForLaterRoles,
+        /// A cluster has at most [`VOLUMES_MAX`](crate::map::VOLUMES_MAX) volumes.
+        VolumeLimit,
     }
 }
 

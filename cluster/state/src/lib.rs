@@ -6,6 +6,7 @@
 //!
 //! - [`map`]: what every agent follows; [`layout`] and [`space`]: what only voters hold;
 //! - [`delta`]: how agents follow the map without copying it; `journal`, `sums`: what keeps a command's work small;
+//! - [`scope`]: the part of the map that a client asks for;
 //! - [`command`]: what can happen, what is answered and why it is refused;
 //! - `nodes`, `drives`, `volumes`, `ownership`, `bands`, `rebuild`: how each command is applied;
 //! - `presentation`, [`working_set`]: which nodes present a volume and which drives a node uses, in a large cluster;
@@ -61,6 +62,7 @@ pub mod reserve;
 pub mod rule;
 pub mod salvage;
 pub mod scan_sets;
+pub mod scope;
 pub mod scrub;
 pub mod secrets;
 pub mod security;
@@ -102,6 +104,7 @@ pub use bands::BandPage;
 pub use command::{Command, Refusal, Reply};
 pub use level::{Feature, Level};
 pub use map::ClusterMap;
+pub use scope::Scope;
 
 use layout::{DriveChunks, VolumeLayout};
 use map::{Owner, Volume};

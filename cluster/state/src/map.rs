@@ -80,7 +80,8 @@ pub struct ClusterMap {
     /// The ID of the key that is to wrap the keys of all encrypted volumes. Level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_key: Option<String>,
-    /// Whether this map is one node's [view](crate::delta::NodeView), which may lack volumes that exist. Never stored.
+    /// Whether this map is one node's [view](crate::delta::NodeView) or a client's [scope](crate::Scope), which may lack volumes
+    /// that exist. Never stored.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_partial: bool,
     /// The seconds for which the cluster has had a leader. The count may be too low: see [`crate::time`]. Level 7.
@@ -229,6 +230,8 @@ pub const NODES_MAX: u16 = 127;
 
 /// Most nodes of a cluster, from level 6 on.
 pub const CLUSTER_NODES_MAX: usize = 1024;
+/// Most volumes of a cluster, those in the trash included. The whole map then takes half of the largest message.
+pub const VOLUMES_MAX: usize = 32_768;
 
 /// Returns the host of `HOST:PORT`, without the brackets of an IPv6 address.
 #[must_use]

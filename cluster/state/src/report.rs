@@ -69,6 +69,33 @@ pub struct AgentReport {
     pub links: BTreeMap<NodeId, Link>,
 }
 
+impl AgentReport {
+    /// Copies the report without what it says about other volumes than `ids`.
+    #[must_use]
+    pub fn restricted_to(&self, ids: &BTreeSet<VolumeId>) -> Self {
+        fn only<T: Clone>(all: &BTreeMap<VolumeId, T>, ids: &BTreeSet<VolumeId>) -> BTreeMap<VolumeId, T> {
+            ids.iter()
+                .filter_map(|id| Some((*id, all.get(id)?.clone())))
+                .collect()
+        }
+        Self {
+            incarnation: self.incarnation,
+            drives: self.drives.clone(),
+            volumes: only(&self.volumes, ids),
+            agent: self.agent.clone(),
+            missing_drives: self.missing_drives.clone(),
+            unserved: ids & &self.unserved,
+            hosts_active: self.hosts_active,
+            stopping: self.stopping,
+            connected_volumes: ids & &self.connected_volumes,
+            host_commands: only(&self.host_commands, ids),
+            missing_keys: self.missing_keys.clone(),
+            unstored_keys: self.unstored_keys.clone(),
+            links: self.links.clone(),
+        }
+    }
+}
+
 /// Fills each volume's [`VolumeReport::commands_by_node`] from the reports of all nodes. An owner cannot tell its forwarders
 /// apart, since they connect under the hosts' identities.
 pub fn collect_host_commands(reports: &mut Reports) {

@@ -1,6 +1,5 @@
 //! The scrub state of a volume. The leader or an operator starts a pass, and the owner records its progress.
 
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{BandId, Epoch, VolumeId};
 
@@ -8,7 +7,7 @@ use crate::map::Origin;
 use crate::{ClusterState, Refusal, Reply};
 
 /// The scrub passes of one volume.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ScrubState {
     /// Passes started so far, which is the number of the latest.
@@ -71,7 +70,7 @@ impl ScrubState {
 }
 
 /// One pass over all bands of a volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScrubPass {
     /// Counts the volume's passes, from 1.
     pub number: u64,
@@ -80,18 +79,16 @@ pub struct ScrubPass {
     /// Who started it.
     pub by: Origin,
     /// It covers the bands below this one. Later ones did not exist at its start.
-    #[schemars(with = "u64")]
     pub end: BandId,
     /// How far it is, and what it has found.
     pub progress: ScrubProgress,
 }
 
 /// The totals of a pass.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ScrubProgress {
     /// All bands up to this one have been verified.
-    #[schemars(with = "Option<u64>")]
     pub cursor: Option<BandId>,
     /// Drive space that has been verified.
     pub verified_bytes: u64,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use weft_message::message;
 use weft_proto::band::{ChunkAddress, ChunkSize, Geometry};
 use weft_proto::id::{Epoch, LayerId, NodeId, VolumeId};
 use weft_proto::units::BLOCK_BYTES;
@@ -12,6 +13,7 @@ use super::map::{ClusterMap, Drive, DriveState, Origin, Phase, Pool, Volume};
 use super::pools::check_pool_geometry;
 use super::scrub::ScrubState;
 use super::{ClusterState, invalid, names};
+use crate::map::VOLUMES_MAX;
 use crate::model::{Kind, Operation};
 use crate::replay::OldFeature;
 use crate::services::Services;
@@ -78,6 +80,11 @@ impl ClusterState {
             };
         }
         names::check(self.map.level, "name", &new.name)?;
+        if self.map.volumes.len() >= VOLUMES_MAX && self.map.supports(crate::Feature::VolumeLimit) {
+            return Err(Refusal::Conflict(message!(
+                "the cluster has {VOLUMES_MAX} volumes, which is the most it can have; delete some, or see `weft trash list`"
+            )));
+        }
         if !matches!(new.block_bytes, 512 | 4096) {
             return Err(invalid("block_bytes", "512 or 4096"));
         }

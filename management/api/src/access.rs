@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, header};
 use weft_client::Client;
+use weft_client::values::{Phase, Role};
 use weft_message::{Reason, message};
 use weft_security::{Credential, Denial, Identity, Key, denials, machine, unix_now};
-use weft_state::security::{Phase, Role};
 
 use crate::Failure;
 use crate::authorization::parse_authorization;
@@ -86,7 +86,7 @@ impl Caller {
         match &self.credential {
             Some((_, Role::Administrator)) => Ok(()),
             // Ask the cluster whether it is open, because an agent that is starting does not know yet.
-            None => Ok(self.client.map().await.map(drop)?),
+            None => Ok(self.client.outline().await.map(drop)?),
             Some((name, role)) => Err(Failure::new(
                 StatusCode::FORBIDDEN,
                 format!("access denied: {name} ({}) may not {what}", role.label()),

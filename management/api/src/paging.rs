@@ -27,12 +27,21 @@ pub(crate) struct Page<T> {
 }
 
 impl Paging {
+    fn limit(&self) -> usize {
+        self.limit.map_or(100, |limit| limit.0 as usize)
+    }
+
+    /// Returns how many items [`Self::of`] needs to tell whether a further page follows.
+    pub(crate) fn read_limit(&self) -> usize {
+        self.limit() + 1
+    }
+
     /// Returns the selected page of `all`. No two have the same `key`.
     pub(crate) fn of<T>(self, all: impl IntoIterator<Item = T>, key: impl Fn(&T) -> String) -> Json<Page<T>> {
         let is_later = |item: &T| self.after.as_ref().is_none_or(|after| key(item) > *after);
         let mut items: Vec<T> = all.into_iter().filter(is_later).collect();
         items.sort_by_cached_key(&key);
-        let limit = self.limit.map_or(100, |limit| limit.0 as usize);
+        let limit = self.limit();
         let next = (items.len() > limit).then(|| key(&items[limit - 1]));
         items.truncate(limit);
         Json(Page { items, next })

@@ -3,6 +3,8 @@
 //! Most operations run in the cluster. Their task is a view of the cluster's state, so any agent can report the task, even
 //! after a restart. The other operations are *jobs*: this agent runs them, and no other agent knows them.
 
+pub(crate) mod work;
+
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use axum::http::StatusCode;
@@ -10,12 +12,12 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 use tokio::task::AbortHandle;
-use weft_client::{Client, ScrubStatus, Target};
-use weft_state::security::shares::{lesser_share, oldest_of_busiest};
+use weft_client::Client;
+use weft_client::values::{lesser_share, oldest_of_busiest};
 use weft_transfer::Observer;
 
 use crate::failure::Result;
-use crate::operation::{Call, Warned};
+use crate::operation::Call;
 use crate::{Caller, Failure};
 
 /// The most jobs that run at once.
@@ -52,173 +54,6 @@ pub(crate) struct Task {
     result: Option<Value>,
     /// Why the task has failed.
     failure: Option<Failure>,
-}
-
-/// Work that the cluster does by itself.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Work {
-    DrainNode,
-    DrainDrive,
-    Flatten,
-    Reencode,
-    PoolMove,
-    Scrub,
-    RotateKey,
-    Dedup,
-}
-
-impl Work {
-    const ALL: [Self; 8] = [
-        Self::DrainNode,
-        Self::DrainDrive,
-        Self::Flatten,
-        Self::Reencode,
-        Self::PoolMove,
-        Self::Scrub,
-        Self::RotateKey,
-        Self::Dedup,
-    ];
-
-    fn kind(self) -> &'static str {
-        match self {
-            Self::DrainNode => "drain-node",
-            Self::DrainDrive => "drain-drive",
-            Self::Flatten => "flatten",
-            Self::Reencode => "reencode",
-            Self::PoolMove => "pool-move",
-            Self::Scrub => "scrub",
-            Self::RotateKey => "rotate-key",
-            Self::Dedup => "dedup",
-        }
-    }
-
-    /// Returns the work and the subject that the ID of a task names.
-    pub(crate) fn parse(id: &str) -> Option<(Self, &str)> {
-        let (kind, subject) = id.split_once(':')?;
-        Some((Self::ALL.into_iter().find(|work| work.kind() == kind)?, subject))
-    }
-
-    pub(crate) fn id(self, subject: &str) -> String {
-        format!("{}:{subject}", self.kind())
-    }
-
-    /// Returns the node or drive that is drained, or `None` if this work is not a drain.
-    pub(crate) fn drained(self, subject: &str) -> Option<Target<'_>> {
-        match self {
-            Self::DrainNode => Some(Target::Node(subject)),
-            Self::DrainDrive => Some(Target::Drive(subject)),
-            _ => None,
-        }
-    }
-
-    /// Returns the task of this work on `subject`, with its current progress.
-    pub(crate) async fn task(self, client: &Client, subject: &str) -> Result<Task> {
-        let mut task = Task::new(self.id(subject), self.kind(), subject);
-        let is_done;
-        (is_done, task.remaining_bytes, task.message) = match self {
-            Self::DrainNode | Self::DrainDrive => {
-                let progress = client
-                    .drain_progress(self.drained(subject).expect("a drain"))
-                    .await;
-                let progress = progress.map_err(|error| match Failure::from(error) {
-                    // A drain that was cancelled has no task.
-                    failure if failure.status == StatusCode::CONFLICT => Failure::not_found(failure.error),
-                    failure => failure,
-                })?;
-                (progress.done, Some(progress.remaining_bytes), progress.blocked)
-            }
-            Self::Flatten => {
-                let progress = client.flatten_progress(subject).await?;
-                (progress.done, Some(progress.remaining_bytes), progress.blocked)
-            }
-            Self::Reencode | Self::PoolMove => {
-                let progress = client.reencode_progress(subject).await?;
-                (progress.done, Some(progress.remaining_bytes), progress.blocked)
-            }
-            Self::Scrub => {
-                let statuses = client.scrub_status(&[subject.to_owned()]).await?;
-                let running = statuses.iter().filter_map(|status| status.scrub.running);
-                let remaining_bytes = running
-                    .map(|pass| pass.progress.remaining_bytes)
-                    .reduce(u64::saturating_add);
-                task.result = scrub_result(subject, &statuses).filter(|_| remaining_bytes.is_none());
-                (remaining_bytes.is_none(), remaining_bytes, None)
-            }
-            Self::Dedup => {
-                let status = client.dedup_status(Some(subject)).await?.remove(0);
-                task.result = status.is_done().then(|| serde_json::json!(status));
-                (status.is_done(), Some(status.remaining_bytes), status.blocked)
-            }
-            Self::RotateKey => (client.key_rotation().await?.rotation_done, None, None),
-        };
-        task.state = if is_done {
-            TaskState::Done
-        } else {
-            TaskState::Running
-        };
-        Ok(task)
-    }
-
-    /// Returns the task of the work that a change has just started, together with the change's `warnings`.
-    pub(crate) async fn started(
-        self,
-        call: &Call,
-        subject: &str,
-        warnings: Vec<String>,
-    ) -> Result<Warned<Task>> {
-        let reply = self.task(call.client(), subject).await?;
-        Ok(Warned { reply, warnings })
-    }
-
-    /// Lists the work in progress according to the cluster's state, each with its subject.
-    pub(crate) async fn current(client: &Client) -> Result<Vec<(Self, String)>> {
-        let map = client.map().await?;
-        let nodes = map.nodes.values().filter(|node| node.draining);
-        let mut all: Vec<_> = nodes.map(|node| (Self::DrainNode, node.name.clone())).collect();
-        let drives = weft_client::view::drives(&map).filter(|drive| drive.draining.is_some());
-        all.extend(drives.map(|drive| (Self::DrainDrive, drive.name.clone())));
-        let reencoding = client.reencoding_volumes().await?;
-        for volume in map.existing_volumes() {
-            let kinds = [
-                (Self::Flatten, volume.is_flattening()),
-                (
-                    Self::Reencode,
-                    volume.next_geometry.is_some() || reencoding.contains(&volume.id),
-                ),
-                (
-                    Self::PoolMove,
-                    volume.tiers.is_displaced || volume.tiers.next_pool.is_some(),
-                ),
-                (Self::Scrub, volume.scrub.running.is_some()),
-            ];
-            all.extend(
-                kinds
-                    .into_iter()
-                    .filter(|(_, applies)| *applies)
-                    .map(|(work, _)| (work, volume.name.clone())),
-            );
-        }
-        if map.stores().next().is_some() {
-            let pools = client.dedup_status(None).await?.into_iter();
-            all.extend(
-                pools
-                    .filter(|pool| !pool.is_done())
-                    .map(|pool| (Self::Dedup, pool.pool)),
-            );
-        }
-        if !client.key_rotation().await?.rotation_done {
-            all.push((Self::RotateKey, "cluster".to_owned()));
-        }
-        Ok(all)
-    }
-}
-
-/// Returns the scrub status of `volume`, with the statuses of its bases and stores in the field `sources`.
-fn scrub_result(volume: &str, statuses: &[ScrubStatus]) -> Option<Value> {
-    let mut result = serde_json::json!(statuses.iter().find(|status| status.volume == volume)?);
-    let sources = statuses.iter().filter(|status| status.volume != volume);
-    result["sources"] = serde_json::json!(Vec::from_iter(sources));
-    Some(result)
 }
 
 impl Task {

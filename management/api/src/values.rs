@@ -8,15 +8,12 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer};
 use weft_auth::{Group, Hash};
+use weft_client::values::{DomainLevel, LIFETIME_SECONDS, RebuildRoom, Selector, labels};
 use weft_client::{RoleSpec, parse, validate};
 use weft_proto::band::{DriveClass, Geometry};
 use weft_proto::compression::Compression;
 use weft_proto::filter::FilterSpec;
 use weft_proto::nqn::Nqn;
-use weft_state::admission::RebuildRoom;
-use weft_state::labels::{self, Selector};
-use weft_state::map::DomainLevel;
-use weft_state::security::LIFETIME_SECONDS;
 
 /// An integer from `MIN` to `MAX` that is a multiple of `STEP`.
 #[derive(Clone, Copy, Debug)]

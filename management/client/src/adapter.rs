@@ -14,6 +14,7 @@ use weft_proto::fabrics::TransportType;
 use weft_proto::id::{ClusterId, HostId};
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
+use weft_state::Scope;
 use weft_state::hosts::HostKind;
 use weft_state::map::{Node, Volume};
 use weft_state::secrets::SecretSet;
@@ -106,7 +107,7 @@ impl Client {
     /// `Refused` if the volume has another guest, the cluster's upgrade is not finished, or a new attachment in a secure
     /// cluster cannot get secrets.
     pub async fn allow_adapter(&self, volume: &str, spec: &AdapterSpec) -> Result<AdapterAccess> {
-        let map = self.map().await?;
+        let map = self.map_with(volume).await?;
         let volume = volume_named(&map, volume)?;
         let (host, hostid) = spec.host(cluster_id(&map)?, volume)?;
         let address = |node: &Node| node.nvme_address.parse::<SocketAddr>().ok();
@@ -191,7 +192,7 @@ impl Client {
 
     /// Takes an adapter's access to the volume with this UUID away. Returns its host NQN if it had any.
     pub async fn disallow_adapter(&self, uuid: [u8; 16], spec: &AdapterSpec) -> Result<Option<Nqn>> {
-        let map = self.map().await?;
+        let map = self.map_of(&Scope::of_uuid(uuid)).await?;
         let Some(volume) = map.volumes.values().find(|volume| volume.uuid == uuid) else {
             return Ok(None);
         };

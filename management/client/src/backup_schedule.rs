@@ -12,7 +12,7 @@ use weft_state::map::Volume;
 use weft_state::services::{
     BackupCommand, BackupOutcome, BackupSchedule, BackupScope, BackupStatus, LabelCommand,
 };
-use weft_state::{ClusterMap, Command};
+use weft_state::{ClusterMap, Command, Scope};
 
 use crate::pool::pool_named;
 use crate::volume::volume_named;
@@ -29,6 +29,16 @@ pub enum BackupSubject<'a> {
     Selector(&'a Selector),
 }
 
+impl BackupSubject<'_> {
+    /// Returns the volumes that the subject needs, unless that may be all.
+    fn scope(self) -> Option<Scope> {
+        match self {
+            Self::Volume(name) => Some(Scope::named(name)),
+            Self::Pool(_) | Self::Selector(_) => None,
+        }
+    }
+}
+
 /// The schedule of a pool or a selector, or the schedule of one volume with its results.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct BackupScheduleInfo {
@@ -43,8 +53,12 @@ pub struct BackupScheduleInfo {
     /// The node that makes the backups.
     pub runner: Option<String>,
     /// Its intervals and its retention.
+    #[serde(serialize_with = "crate::shapes::shaped::<crate::shapes::BackupRule, _, _>")]
+    #[schemars(with = "crate::shapes::BackupRule")]
     pub schedule: BackupSchedule,
     /// The volume's results.
+    #[serde(serialize_with = "crate::shapes::shaped_option::<crate::shapes::BackupStatusInfo, _, _>")]
+    #[schemars(with = "Option<crate::shapes::BackupStatusInfo>")]
     pub status: Option<BackupStatus>,
     /// For a volume: `pending`, `ok`, `overdue`, `damaged` or `failed`.
     pub state: Option<&'static str>,
@@ -115,8 +129,8 @@ impl Client {
         schedule: BackupSchedule,
         is_new_repository: bool,
     ) -> Result<Vec<BackupScheduleInfo>> {
-        let map = self.map().await?;
-        let command = Scope::of(&map, subject)?.command(repository, Some(schedule));
+        let map = self.read_map(subject.scope().as_ref()).await?;
+        let command = Coverage::of(&map, subject)?.command(repository, Some(schedule));
         if !map.repositories.contains_key(repository) {
             self.check_configured(&map, repository).await?;
         }
@@ -166,18 +180,20 @@ impl Client {
         subject: BackupSubject<'_>,
         repository: &str,
     ) -> Result<Vec<BackupScheduleInfo>> {
-        let map = self.map().await?;
-        let scope = Scope::of(&map, subject)?;
+        let map = self.read_map(subject.scope().as_ref()).await?;
+        let scope = Coverage::of(&map, subject)?;
         let command = scope.command(repository, None);
         self.check_right(&map, &command, "change backup schedules")?;
         let none = BTreeMap::new();
         let own = match scope {
-            Scope::Object(BackupScope::Volume(id)) => map.volumes[&id].services.own_backup_schedules(),
-            Scope::Object(BackupScope::Pool(id)) => &map.pools[&id].backup_schedules,
-            Scope::Selector(selector) => map.selections.get(selector).map_or(&none, |known| &known.backups),
+            Coverage::Object(BackupScope::Volume(id)) => map.volumes[&id].services.own_backup_schedules(),
+            Coverage::Object(BackupScope::Pool(id)) => &map.pools[&id].backup_schedules,
+            Coverage::Selector(selector) => {
+                map.selections.get(selector).map_or(&none, |known| &known.backups)
+            }
         };
         let declines = map.volumes_whose_backups_stopped().any(|volume| {
-            scope == Scope::Object(BackupScope::Volume(volume.id))
+            scope == Coverage::Object(BackupScope::Volume(volume.id))
                 && volume.services.expected_backups.contains(repository)
         });
         if !own.contains_key(repository) && !declines {
@@ -193,14 +209,16 @@ impl Client {
         &self,
         subject: Option<BackupSubject<'_>>,
     ) -> Result<Vec<BackupScheduleInfo>> {
-        let map = self.map().await?;
-        let scope = subject.map(|subject| Scope::of(&map, subject)).transpose()?;
+        let map = self
+            .read_map(subject.and_then(BackupSubject::scope).as_ref())
+            .await?;
+        let scope = subject.map(|subject| Coverage::of(&map, subject)).transpose()?;
         let is_listed = |own| scope.is_none_or(|scope| scope == own);
         let now = self.cluster_time().await?;
         let mut all = Vec::new();
         for pool in map.pools.values() {
             let schedules = pool.backup_schedules.iter();
-            let listed = schedules.filter(|_| is_listed(Scope::Object(BackupScope::Pool(pool.id))));
+            let listed = schedules.filter(|_| is_listed(Coverage::Object(BackupScope::Pool(pool.id))));
             all.extend(listed.map(|(repository, schedule)| BackupScheduleInfo {
                 pool: Some(pool.name.clone()),
                 ..BackupScheduleInfo::new(&map, repository, schedule)
@@ -210,7 +228,7 @@ impl Client {
             let listed = selection
                 .backups
                 .iter()
-                .filter(|_| is_listed(Scope::Selector(selector)));
+                .filter(|_| is_listed(Coverage::Selector(selector)));
             all.extend(listed.map(|(repository, schedule)| BackupScheduleInfo {
                 selectors: vec![selector.to_string()],
                 ..BackupScheduleInfo::new(&map, repository, schedule)
@@ -255,12 +273,12 @@ impl Client {
 
 /// A [`BackupSubject`] that exists.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Scope<'a> {
+enum Coverage<'a> {
     Object(BackupScope),
     Selector(&'a Selector),
 }
 
-impl<'a> Scope<'a> {
+impl<'a> Coverage<'a> {
     fn of(map: &ClusterMap, subject: BackupSubject<'a>) -> Result<Self> {
         Ok(match subject {
             BackupSubject::Volume(name) => Self::Object(BackupScope::Volume(volume_named(map, name)?.id)),

@@ -8,9 +8,10 @@ use tokio::time::Instant;
 use weft_metadata::Status;
 use weft_metadata::client::{ClientError, MetadataClient};
 use weft_security::{Bootstrap, BootstrapSecret, Identity};
-use weft_state::{ClusterMap, Command, Level, Reply};
+use weft_state::{ClusterMap, Command, Reply, Scope};
 
-use crate::agent::{IN_NO_CLUSTER, Link};
+use crate::IN_NO_CLUSTER;
+use crate::agent::Link;
 use crate::{Error, ErrorKind, Result, events, refusal, validate};
 
 /// Default for [`Client::with_timeout`].
@@ -161,11 +162,30 @@ impl Client {
     /// Reads the current cluster map. That of an open cluster has its authentication key, so do not pass it on to users.
     ///
     /// # Errors
-    /// `Refused` if the cluster is below [`Level::FLOOR`].
+    /// `Refused` if the cluster is below [`Level::FLOOR`](weft_state::Level::FLOOR).
     pub async fn map(&self) -> Result<ClusterMap> {
+        self.read_map(None).await
+    }
+
+    /// Like [`Self::map`], for a caller that needs only the volumes of `scope`. The map may have others too.
+    pub async fn map_of(&self, scope: &Scope) -> Result<ClusterMap> {
+        self.read_map(Some(scope)).await
+    }
+
+    /// Reads a map that has the volume that `VOLUME` or `VOLUME@SNAPSHOT` names, if that exists.
+    pub async fn map_with(&self, name: &str) -> Result<ClusterMap> {
+        self.map_of(&Scope::named(name)).await
+    }
+
+    /// Reads a map that may lack the volumes, which can be thousands.
+    pub async fn map_without_volumes(&self) -> Result<ClusterMap> {
+        self.map_of(&Scope::default()).await
+    }
+
+    pub(crate) async fn read_map(&self, scope: Option<&Scope>) -> Result<ClusterMap> {
         let start = Instant::now();
         loop {
-            let map = self.map_at_any_level().await?;
+            let map = self.map_at_any_level(scope).await?;
             match check_floor(&map) {
                 Err(_) if start.elapsed() < MIGRATION_TIMEOUT.min(self.timeout) => {
                     tokio::time::sleep(MAP_POLL_INTERVAL).await;
@@ -176,9 +196,15 @@ impl Client {
     }
 
     /// Reads the map, even of a cluster that this release cannot manage.
-    pub(crate) async fn map_at_any_level(&self) -> Result<ClusterMap> {
+    pub(crate) async fn map_at_any_level(&self, scope: Option<&Scope>) -> Result<ClusterMap> {
+        let read = |metadata: MetadataClient| async move {
+            match scope {
+                Some(scope) => metadata.map_of(scope).await,
+                None => metadata.map().await,
+            }
+        };
         let first_attempt = FIRST_ATTEMPT_TIMEOUT.min(self.timeout);
-        match self.metadata.clone().with_deadline(first_attempt).map().await {
+        match read(self.metadata.clone().with_deadline(first_attempt)).await {
             Ok(map) => return Ok(map),
             Err(ClientError::Denied { reason, message }) => return Err(Error::denied(&reason, &message)),
             Err(_) => {}
@@ -189,20 +215,7 @@ impl Client {
             Err(error) if error.is_denial() => self.check_access().await?,
             _ => {}
         }
-        self.explain(self.metadata.map().await).await
-    }
-
-    /// Reads a map that may lack the volumes, which can be thousands.
-    pub(crate) async fn map_without_volumes(&self) -> Result<ClusterMap> {
-        let metadata = self
-            .metadata
-            .clone()
-            .with_deadline(FIRST_ATTEMPT_TIMEOUT.min(self.timeout));
-        match metadata.map_without_volumes().await {
-            Ok(map) if map.level >= Level::FLOOR => Ok(map),
-            // The full read finds out why.
-            _ => self.map().await,
-        }
+        self.explain(read(self.metadata.clone()).await).await
     }
 
     /// Reads the Raft membership and the space usage.
@@ -241,14 +254,16 @@ impl Client {
         Ok(changed)
     }
 
-    /// Polls the map until `condition` holds or the timeout passes. Returns whether it holds, and the last map.
+    /// Polls the map of `scope`, or the whole map, until `condition` holds or the timeout passes. Returns whether it holds, and the
+    /// last map.
     pub(crate) async fn wait_until(
         &self,
+        scope: Option<&Scope>,
         condition: impl Fn(&ClusterMap) -> bool,
     ) -> Result<(bool, ClusterMap)> {
         let start = Instant::now();
         loop {
-            let map = self.map().await?;
+            let map = self.read_map(scope).await?;
             let holds = condition(&map);
             if holds || start.elapsed() > self.timeout {
                 return Ok((holds, map));
@@ -270,8 +285,12 @@ impl Client {
             Ok(value) => Ok(value),
             Err(ClientError::Refused(refusal)) => {
                 // Without a map, the message has IDs in place of names.
-                let map = self.metadata.map().await.unwrap_or_default();
-                Err(refusal::to_error(&refusal, &map))
+                let map = if refusal::names_volumes(&refusal) {
+                    self.metadata.map().await
+                } else {
+                    self.metadata.map_without_volumes().await
+                };
+                Err(refusal::to_error(&refusal, &map.unwrap_or_default()))
             }
             Err(ClientError::Denied { reason, message }) => Err(Error::denied(&reason, &message)),
             Err(error) => Err(self.diagnose(&error).await),

@@ -6,6 +6,7 @@ use weft_state::map::Volume;
 use weft_state::services::ServiceCommand;
 use weft_state::settings::Derivation;
 
+use crate::owners::Owners;
 use crate::snapshot::snapshot_named;
 use crate::volume::volume_named;
 use crate::{Client, Error, Result, VolumeOptions, VolumeSpec, format_bytes, view};
@@ -30,14 +31,27 @@ impl Client {
     /// Returns what a clone called `name` is like unless the caller changes it: as the snapshot's volume, with the
     /// snapshot's size.
     pub async fn clone_spec(&self, volume: &str, snapshot: &str, name: &str) -> Result<VolumeSpec> {
-        let map = self.map().await?;
+        let map = self.map_with(volume).await?;
         let source = volume_named(&map, volume)?;
         let mut options = VolumeOptions::of(&map, source).inherited(Derivation::Clone);
         options.size_bytes = Some(snapshot_named(source, snapshot)?.1.size_bytes);
         Ok(VolumeSpec::with_options(name, options))
     }
 
-    /// Creates a volume that starts with the contents of a snapshot. The call copies nothing. If the clone is to be safer than the snapshot, the cluster flattens it afterwards.
+    /// Gives `spec` its pool's erasure code if that has more parity than the code which `spec` has inherited. A platform's
+    /// class without a code asks for the pool's protection, whatever the source of a clone has.
+    pub async fn raise_to_pool_parity(&self, spec: &mut VolumeSpec) -> Result<()> {
+        let map = self.map_without_volumes().await?;
+        if let Some((pool, inherited)) = map.pool_named(&spec.pool).zip(spec.geometry)
+            && inherited.m < pool.geometry.m
+        {
+            (spec.geometry, spec.no_redundancy) = (None, false);
+        }
+        Ok(())
+    }
+
+    /// Creates a volume that starts with the contents of a snapshot. The call copies nothing.
+    /// If the clone is to be safer than the snapshot, the cluster flattens it afterwards.
     ///
     /// # Errors
     /// As [`Client::create_volume`]. `Refused` if `spec` is smaller than the snapshot, or would not be encrypted although
@@ -48,7 +62,7 @@ impl Client {
         snapshot: &str,
         spec: &VolumeSpec,
     ) -> Result<crate::SizedVolume> {
-        let map = self.map().await?;
+        let map = self.map_with(volume).await?;
         let source = volume_named(&map, volume)?;
         let snapshot = snapshot_named(source, snapshot)?.0;
         let new = Box::new(self.new_volume(&map, spec).await?);
@@ -71,7 +85,7 @@ impl Client {
     /// # Errors
     /// `Refused` if the pool has no room for the copies.
     pub async fn flatten_volume(&self, name: &str) -> Result<FlattenProgress> {
-        let map = self.map().await?;
+        let map = self.map_with(name).await?;
         let volume = volume_named(&map, name)?;
         let is_automatic = volume.services.flattening.closes_gap;
         if volume
@@ -90,7 +104,8 @@ impl Client {
     /// Refuses only what is sure not to fit. The owner pauses any other flattening in time.
     async fn check_room_to_flatten(&self, map: &ClusterMap, clone: &Volume) -> Result<()> {
         let base = clone.services.cloned_from().and_then(|base| map.base(&base));
-        let (Some((source, snapshot)), Ok(health)) = (base, self.assessment().await) else {
+        let (Some((source, snapshot)), Ok(health)) = (base, self.assessment_of_pools(&[clone.id]).await)
+        else {
             return Ok(());
         };
         let room = health
@@ -138,7 +153,7 @@ impl Client {
     /// Stops a flattening. The clone keeps its base and what it has copied, so a later one copies only the rest.
     /// The cluster then starts no flattening of this clone by itself.
     pub async fn cancel_flatten(&self, name: &str) -> Result<FlattenProgress> {
-        let volume = volume_named(&self.map().await?, name)?.id;
+        let volume = volume_named(&self.map_with(name).await?, name)?.id;
         self.propose(ServiceCommand::CancelFlatten { volume }.into())
             .await?;
         self.flatten_progress(name).await
@@ -146,13 +161,17 @@ impl Client {
 
     /// Reads the progress of [`Client::flatten_volume`].
     pub async fn flatten_progress(&self, name: &str) -> Result<FlattenProgress> {
-        let map = self.map().await?;
+        let map = self.map_with(name).await?;
         let volume = volume_named(&map, name)?;
         let mut remaining_bytes = volume.services.cloned_from().map_or(0, |base| base.size_bytes);
         let mut obstacle = None;
-        if let Some(node) = volume.phase.owner().and_then(|owner| map.nodes.get(&owner.node))
-            && remaining_bytes > 0
-            && let Ok(agent) = self.inspect(&node.control_address).await
+        if remaining_bytes > 0
+            && let Some(agent) = Owners::query(self, &map, &[volume])
+                .await
+                .agents
+                .into_values()
+                .flatten()
+                .next()
         {
             remaining_bytes = remaining_bytes.saturating_sub(agent.flattened_bytes(volume.id));
             obstacle = agent.flatten_obstacle(volume.id).map(str::to_owned);

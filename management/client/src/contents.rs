@@ -11,6 +11,7 @@ use weft_message::message;
 use weft_proto::grpc::admin::data_client::DataClient;
 use weft_proto::grpc::admin::{ListChangesRequest, ReadRequest, WriteRequest};
 use weft_proto::id::{SnapshotId, VolumeId};
+use weft_state::Scope;
 use weft_state::map::Volume;
 use weft_state::services::Snapshot;
 
@@ -56,7 +57,7 @@ type OwnerConnection = (String, DataClient<Channel>);
 impl Client {
     /// Opens `VOLUME` or `VOLUME@SNAPSHOT`.
     pub async fn contents(&self, name: &str) -> Result<Contents> {
-        let map = self.map().await?;
+        let map = self.map_with(name).await?;
         let (volume, snapshot) = Reference::parse(name)?.resolve(&map)?;
         self.check_bases(&map, volume).await?;
         Ok(Contents::new(
@@ -71,7 +72,7 @@ impl Client {
     /// # Errors
     /// `NotFound` if the snapshot was deleted, even if another snapshot has its name now.
     pub async fn contents_by_uuid(&self, name: &str, uuid: [u8; 16]) -> Result<Contents> {
-        let (contents, map) = (self.contents(name).await?, self.map().await?);
+        let (contents, map) = (self.contents(name).await?, self.map_with(name).await?);
         let found = map.snapshots().find(|(_, _, snapshot)| snapshot.uuid == uuid);
         match found
             .is_some_and(|(volume, id, _)| (volume.id, Some(id)) == (contents.volume, contents.snapshot))
@@ -267,7 +268,7 @@ impl Contents {
         if let Some(known) = self.known_owner().clone() {
             return Ok(known);
         }
-        let map = self.client.map().await?;
+        let map = self.client.map_of(&Scope::of([self.volume])).await?;
         let volume = map.existing_volumes().find(|volume| volume.id == self.volume);
         let volume = volume.filter(|volume| {
             self.snapshot

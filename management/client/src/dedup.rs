@@ -10,7 +10,7 @@ use weft_state::ClusterMap;
 use weft_state::health::{ClusterHealth, Savings};
 use weft_state::map::{Pool, Volume};
 use weft_state::redundancy::VolumeHealth;
-use weft_state::services::{DedupCommand, PassResult};
+use weft_state::services::DedupCommand;
 
 use crate::pool::pool_named;
 use crate::{Client, Error, Result, unix_now};
@@ -66,7 +66,9 @@ pub struct DedupStatus {
     /// The data that the running pass has yet to look at, or that is to be copied back.
     pub remaining_bytes: u64,
     /// The last pass that has finished.
-    pub last_pass: Option<PassResult>,
+    #[serde(serialize_with = "crate::shapes::shaped_option::<crate::shapes::DedupPass, _, _>")]
+    #[schemars(with = "Option<crate::shapes::DedupPass>")]
+    pub last_pass: Option<weft_state::services::PassResult>,
     /// Why it makes no progress.
     pub blocked: Option<String>,
 }

@@ -19,7 +19,6 @@ use weft_state::map::{Drive, DriveCondition, DriveHome, DriveState, Registration
 use weft_state::secrets::{Holder, SecretSet};
 use weft_state::{ClusterMap, Command};
 
-use crate::text::as_display;
 use crate::{Client, DriveInfo, Error, Removed, Result, agent, validate, view};
 
 /// A drive to add.
@@ -221,26 +220,34 @@ impl fmt::Display for DriveFlag {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct DriveSummary {
     /// The drive's name.
+    #[serde(skip)]
     pub name: String,
     /// The drive's ID.
-    #[serde(serialize_with = "as_display")]
+    #[serde(skip)]
     pub id: DriveId,
     /// The drive's state.
-    #[serde(serialize_with = "as_display")]
+    #[serde(skip)]
     pub state: DriveStatus,
     /// The conditions that apply to the drive in addition to its state.
+    #[serde(skip)]
     pub flags: Vec<DriveFlag>,
     /// The number of medium errors and checksum mismatches found on the drive.
+    #[serde(skip)]
     pub errors: u64,
     /// The drive's media class.
+    #[serde(skip)]
     pub class: DriveClass,
     /// The drive's capacity for chunks.
+    #[serde(skip)]
     pub bytes: u64,
     /// Space allocated to chunks, including those in quarantine.
+    #[serde(skip)]
     pub allocated_bytes: u64,
     /// The name of the drive's node, or the name and address of its external target.
+    #[serde(skip)]
     pub domain: String,
     /// The drive's reservation registrations, as the metadata service has recorded them.
+    #[serde(skip)]
     pub registrations: BTreeMap<IncarnationId, Registration>,
     /// The drive in its documented JSON shape.
     pub info: DriveInfo,
@@ -250,19 +257,17 @@ pub struct DriveSummary {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct DriveDetails {
     /// The drive's entry in the cluster map.
-    #[serde(flatten)]
+    #[serde(skip)]
     pub drive: Drive,
     /// The drive's state, as in [`DriveSummary::state`].
-    #[serde(serialize_with = "as_display")]
+    #[serde(skip)]
     pub status: DriveStatus,
     /// As [`DriveSummary::flags`].
+    #[serde(skip)]
     pub flags: Vec<DriveFlag>,
     /// As [`DriveSummary::domain`].
     #[serde(skip)]
     pub domain: String,
-    /// Names of the nodes whose current incarnation is registered with the drive.
-    #[serde(skip)]
-    pub registered_nodes: Vec<String>,
     /// As [`DriveSummary::info`].
     pub info: DriveInfo,
 }
@@ -270,7 +275,7 @@ pub struct DriveDetails {
 impl Client {
     /// Lists all drives that have not been removed.
     pub async fn drives(&self) -> Result<Vec<DriveSummary>> {
-        let map = self.map().await?;
+        let map = self.map_without_volumes().await?;
         let status = self.metadata_status().await?;
         Ok(view::drives(&map)
             .map(|drive| DriveSummary::new(&map, &status, drive))
@@ -279,7 +284,7 @@ impl Client {
 
     /// Returns one drive.
     pub async fn drive(&self, name: &str) -> Result<DriveDetails> {
-        let map = self.map().await?;
+        let map = self.map_without_volumes().await?;
         let drive = drive_named(&map, name)?;
         Ok(DriveDetails::new(&map, &self.metadata_status().await?, drive))
     }
@@ -372,7 +377,7 @@ impl Client {
     /// # Errors
     /// `Refused` if the drive holds data.
     pub async fn remove_drive(&self, name: &str) -> Result<Removed> {
-        let drive = drive_named(&self.map().await?, name)?.id;
+        let drive = drive_named(&self.map_without_volumes().await?, name)?.id;
         let state = DriveState::Removed;
         self.propose(Command::SetDriveState { drive, state }).await?;
         Ok(Removed {
@@ -402,18 +407,21 @@ impl DriveSummary {
 
 impl DriveDetails {
     pub(crate) fn new(map: &ClusterMap, status: &Status, drive: &Drive) -> Self {
-        let registered = map.nodes.values().filter(|node| {
-            node.incarnation.and_then(|id| drive.registrations.get(&id)) == Some(&Registration::Registered)
-        });
         Self {
             drive: drive.clone(),
             status: DriveStatus::of(map, drive),
             flags: DriveFlag::of(map, status, drive),
             domain: domain(map, drive),
-            registered_nodes: registered.map(|node| node.name.clone()).collect(),
             info: DriveInfo::new(map, status, drive),
         }
     }
+}
+
+pub(crate) fn registered_nodes(map: &ClusterMap, drive: &Drive) -> Vec<String> {
+    let registered = map.nodes.values().filter(|node| {
+        node.incarnation.and_then(|id| drive.registrations.get(&id)) == Some(&Registration::Registered)
+    });
+    registered.map(|node| node.name.clone()).collect()
 }
 
 pub(crate) fn drive_named<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Drive> {

@@ -4,7 +4,7 @@ use std::fmt;
 
 use schemars::JsonSchema;
 use serde::Serialize;
-use weft_message::{Message, Reason, message, Part, shorten};
+use weft_message::{Message, Part, Reason, message, shorten};
 use weft_proto::nqn::escape;
 use weft_security::Denial;
 

@@ -97,7 +97,7 @@ impl Client {
         }
         // Only the map explains an agent that is in no cluster.
         if query.after.is_none() {
-            self.map().await?;
+            self.map_without_volumes().await?;
         }
         let fetched = if query.subject.is_some() {
             EVENTS_MAX

@@ -5,6 +5,7 @@ use std::fmt::Display;
 use serde::Serialize;
 use weft_message::{Reason, message};
 use weft_state::ClusterMap;
+use weft_state::Scope;
 use weft_state::classes::format_classes;
 use weft_state::command::NewPool;
 use weft_state::map::DriveClass;
@@ -38,7 +39,7 @@ impl Client {
         let (existed, ec) = match self.create_volume(spec).await {
             Ok(created) => (false, created.ec),
             Err(error) if error.kind() == ErrorKind::Refused && !error.is_denial() => {
-                let map = self.map().await?;
+                let map = self.map_with(&spec.name).await?;
                 let found = map.volume_named(&spec.name).ok_or(error)?;
                 compare_volume(&map, found, spec)?;
                 (true, Some(found.geometry.to_string()))
@@ -68,7 +69,7 @@ impl Client {
         let existed = match self.clone_volume(volume, snapshot, spec).await {
             Ok(_) => false,
             Err(error) if error.kind() == ErrorKind::Refused && !error.is_denial() => {
-                let map = self.map().await?;
+                let map = self.map_of(&Scope::named(&spec.name).and_named(volume)).await?;
                 let found = map.volume_named(&spec.name).ok_or(error)?;
                 let base = found.services.cloned_from().and_then(|base| map.base(&base));
                 let base = base.map_or("none".to_owned(), |(source, own)| {
@@ -107,11 +108,15 @@ impl Client {
             Err(error) if error.kind() == ErrorKind::Refused && !error.is_denial() => error,
             result => return Ok((result?, false)),
         };
-        let is_wanted = |found: &SnapshotInfo| {
-            found.name == name && volumes.iter().any(|volume| volume.as_ref() == found.volume)
-        };
-        let mut found = self.snapshots(None).await?;
-        found.retain(is_wanted);
+        let map = self
+            .map_of(&crate::snapshot::scope_of(volumes).and_clones())
+            .await?;
+        let existing = volumes.iter().filter_map(|volume| {
+            let volume = map.volume_named(volume.as_ref())?;
+            let (id, snapshot) = volume.services.snapshot_named(name)?;
+            Some(SnapshotInfo::new(&map, volume, id, snapshot))
+        });
+        let found = Vec::from_iter(existing);
         let is_one_point = |pair: &[SnapshotInfo]| pair[0].group.is_some() && pair[0].group == pair[1].group;
         match !found.is_empty() && found.len() == volumes.len() && found.windows(2).all(is_one_point) {
             true => Ok((found, true)),

@@ -97,7 +97,7 @@ impl Client {
     /// # Errors
     /// `Unreachable` if the volume has filters and is not served. `Refused` if the volume's owner cannot run the filters.
     pub async fn volume_filters(&self, name: &str) -> Result<Vec<VolumeFilter>> {
-        let map = self.map().await?;
+        let map = self.map_with(name).await?;
         let volume = volume_named(&map, name)?;
         if volume.services.filters.is_empty() {
             return Ok(Vec::new());

@@ -77,7 +77,7 @@ impl Client {
         let agent = self.agent_or_first(spec.agent.as_deref())?;
         let path = validate::path(&spec.socket)?.to_owned();
         let qemu = qemu::options(&[&spec.socket], qemu::DEFAULT_MEMORY_MIB)?.arguments;
-        let map = self.map().await?;
+        let map = self.map_with(volume).await?;
         let volume = volume_named(&map, volume)?;
         let own = node_at(self, &map, agent).await;
         let common = view::guest_nqn_of(cluster_id(&map)?, volume);
@@ -88,7 +88,11 @@ impl Client {
         // A guest that is served already keeps its name.
         if volume.allowed_hosts.contains(&common)
             && !volume.allowed_hosts.contains(&host)
-            && self.inspect(agent).await?.guests().contains_key(&volume.name)
+            && self
+                .inspect_guests(agent)
+                .await?
+                .guests()
+                .contains_key(&volume.name)
         {
             host = common.clone();
         }
@@ -160,7 +164,7 @@ impl Client {
         let mut silent = check_no_other_guest(self, map, volume, None).await?;
         let deadline = Instant::now() + DEATH_WAIT;
         loop {
-            let latest = self.map().await?;
+            let latest = self.map_without_volumes().await?;
             let is_up = |node: &Node| {
                 latest
                     .nodes
@@ -196,7 +200,7 @@ impl Client {
             volume: volume.to_owned(),
             path: validate::path(socket)?.to_owned(),
         };
-        let map = self.map().await?;
+        let map = self.map_with(volume).await?;
         let volume = volume_named(&map, volume)?;
         let cluster = cluster_id(&map)?;
         let name_of = |node: &Node| {
@@ -299,7 +303,7 @@ pub(crate) async fn locate<'a>(
     let queries: Vec<_> = map
         .nodes
         .values()
-        .map(|node| client.inspect(&node.control_address))
+        .map(|node| client.inspect_guests(&node.control_address))
         .collect();
     let replies = join_all(queries).await;
     map.nodes

@@ -10,9 +10,9 @@ use weft_message::{Message, message};
 use weft_proto::id::VolumeId;
 use weft_state::health::{Check, ClusterHealth, Code, HealthStatus, Severity, Tolerance};
 use weft_state::redundancy::VolumeHealth;
-use weft_state::{ClusterMap, Level};
+use weft_state::{ClusterMap, Level, Scope};
 
-use crate::agent::{AgentState, IN_NO_CLUSTER};
+use crate::agent_state::{AgentState, IN_NO_CLUSTER};
 use crate::{Client, ClusterStatus, Error, Result};
 
 /// Time to search for a leader before the agents are asked one by one.
@@ -92,6 +92,28 @@ impl Client {
         self.explain(self.metadata.health().await).await
     }
 
+    /// Returns the leader's verdicts on at least the volumes of `map`.
+    pub(crate) async fn assessment_for(&self, map: &ClusterMap) -> Result<ClusterHealth> {
+        if !map.is_partial {
+            return self.assessment().await;
+        }
+        self.assessment_of(&Scope::of(map.volumes.keys().copied())).await
+    }
+
+    /// Returns the leader's verdicts on at least the volumes of `scope`.
+    pub(crate) async fn assessment_of(&self, scope: &Scope) -> Result<ClusterHealth> {
+        self.explain(self.metadata.health_of(scope).await).await
+    }
+
+    /// Returns the capacity of the pools, and the verdicts on at least the volumes `ids`.
+    pub(crate) async fn assessment_of_pools(&self, ids: &[VolumeId]) -> Result<ClusterHealth> {
+        let scope = Scope {
+            has_pools: true,
+            ..Scope::of(ids.iter().copied())
+        };
+        self.assessment_of(&scope).await
+    }
+
     fn refused(&self, code: &str, error: Error) -> Box<NoLeader> {
         let action = error.hint().cloned().unwrap_or_default();
         let refusal = check(code, Severity::Error, error.message(), action, self.seeds.clone());
@@ -158,7 +180,11 @@ impl Client {
 
 async fn inspect_all(client: &Client, addresses: Vec<String>) -> Survey {
     let replies = addresses.into_iter().map(|address| async move {
-        let agent = client.inspect(&address).await.ok();
+        let parts = weft_proto::grpc::admin::StateParts {
+            health: true,
+            ..Default::default()
+        };
+        let agent = client.inspect_parts(&address, parts, 0).await.ok();
         (address, agent)
     });
     join_all(replies).await.into_iter().collect()

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use weft_proto::id::{SnapshotId, VolumeId};
 use weft_state::Command;
+use weft_state::Scope;
 use weft_state::map::Volume;
 use weft_state::services::HoldCommand;
 
@@ -19,7 +20,7 @@ impl Client {
     /// `Invalid` for a malformed name. `Refused` at the limit of holds.
     pub async fn hold_snapshot(&self, volume: &str, snapshot: &str, hold: &str) -> Result<SnapshotInfo> {
         validate::name("hold name", hold)?;
-        let map = self.map().await?;
+        let map = self.map_of(&Scope::named(volume).and_clones()).await?;
         let volume = volume_named(&map, volume)?;
         let (id, snapshot) = snapshot_named(volume, snapshot)?;
         self.propose(
@@ -41,7 +42,7 @@ impl Client {
 
     /// Removes a hold. If the hold belongs to a running export or backup, that export or backup fails.
     pub async fn release_snapshot(&self, volume: &str, snapshot: &str, hold: &str) -> Result<SnapshotInfo> {
-        let map = self.map().await?;
+        let map = self.map_of(&Scope::named(volume).and_clones()).await?;
         let volume = volume_named(&map, volume)?;
         let (id, snapshot) = snapshot_named(volume, snapshot)?;
         if !snapshot.holds.contains_key(hold) {
@@ -123,7 +124,7 @@ impl SnapshotReader {
 
     /// Returns the volume's current entry in the cluster map, even if the volume has been renamed.
     pub async fn volume(&self) -> Result<Volume> {
-        let map = self.client.map().await?;
+        let map = self.client.map_of(&Scope::of([self.holds.volume])).await?;
         let found = map
             .existing_volumes()
             .find(|volume| volume.id == self.holds.volume);

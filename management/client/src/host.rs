@@ -17,7 +17,7 @@ use weft_state::map::Node;
 use weft_state::map::Volume;
 use weft_state::secrets::{Holder, Kind, Kinds, SecretSet};
 use weft_state::services::ServiceCommand;
-use weft_state::{ClusterMap, Command};
+use weft_state::{ClusterMap, Command, Scope};
 
 use crate::owners::Owners;
 use crate::plan::APPLIED;
@@ -259,7 +259,7 @@ impl Client {
 
     async fn attach(&self, name: &str, spec: HostSpec) -> Result<HostAttachment> {
         let host = parse::nqn(spec.host.as_str()).map_err(Error::invalid)?.public();
-        let map = self.map().await?;
+        let map = self.map_of(&Scope::named(name).and_host(&host)).await?;
         let (volume, snapshot) = Reference::parse(name)?.resolve(&map)?;
         let shared = spec.shared.or((!volume.is_of_cinder()).then_some(false));
         if snapshot.is_none() {
@@ -310,7 +310,11 @@ impl Client {
         // A volume operator sees the secrets of only those hosts that have its volumes.
         let mut after = None;
         if !map.security.is_open() {
-            after = Some(self.map().await.map_err(|error| error.with_detail(APPLIED))?);
+            after = Some(
+                self.map_of(&Scope::of([volume.id]).and_host(&host))
+                    .await
+                    .map_err(|error| error.with_detail(APPLIED))?,
+            );
         }
         let after = after.as_ref().unwrap_or(&map);
         let subnqn = match snapshot {
@@ -338,7 +342,7 @@ impl Client {
     /// `Refused` if the volume's owner has not confirmed the revocation within the timeout.
     /// `NotFound` if the host is not attached, so that a mistyped NQN does not look like success.
     pub async fn detach_host(&self, volume: &str, host: &str) -> Result<Detachment> {
-        let map = self.map().await?;
+        let map = self.map_with(volume).await?;
         let volume = volume_named(&map, volume)?;
         let Some(host) = allowed_host(volume, host) else {
             // Callers take `NotFound` to mean that an earlier detach has finished, so wait for that detach first.
@@ -369,7 +373,7 @@ impl Client {
             node,
         })
         .await?;
-        volume_named(&self.map().await?, &volume.name).cloned()
+        volume_named(&self.map_with(&volume.name).await?, &volume.name).cloned()
     }
 
     pub(crate) async fn allow_host(
@@ -394,7 +398,10 @@ impl Client {
             host,
         })
         .await?;
-        let map = self.map().await.map_err(|error| error.with_detail(APPLIED))?;
+        let map = self
+            .map_of(&Scope::of([volume.id]))
+            .await
+            .map_err(|error| error.with_detail(APPLIED))?;
         self.wait_for_withdrawal(&map, volume).await
     }
 
@@ -495,7 +502,9 @@ impl Client {
     /// `Invalid` with the reason if there would be no path. `NotFound` if the transport is RDMA and the volume does not exist.
     pub async fn check_transport(&self, volume: &str, host: &Nqn, transport: TransportType) -> Result<()> {
         if transport == TransportType::Rdma {
-            let map = self.map().await?;
+            let map = self
+                .map_of(&Scope::named(volume).and_host(&host.public()))
+                .await?;
             rdma_addresses(&map, volume_named(&map, volume)?, &host.public())?;
         }
         Ok(())

@@ -1,6 +1,5 @@
 //! The JSON shape of nodes, drives, pools and volumes: the field `info` in the results of both `list` and `show`.
 //!
-//! The other fields of those results were released with inconsistent types and spellings, and cannot change.
 //! `docs/operating/json.md` documents the shape of `info`, and a test compares that page with these types.
 
 use schemars::JsonSchema;
@@ -126,6 +125,8 @@ pub struct DriveInfo {
     pub allocated_bytes: u64,
     /// The number of medium errors and checksum mismatches found on the drive.
     pub errors: u64,
+    /// The nodes whose running agents are registered with the drive, and so may write to it.
+    pub registered_nodes: Vec<String>,
 }
 
 /// How a zoned drive is used.
@@ -209,6 +210,7 @@ impl DriveInfo {
                 .get(&drive.id)
                 .map_or(0, |usage| usage.allocated_mib << 20),
             errors: drive.errors,
+            registered_nodes: crate::drive::registered_nodes(map, drive),
         }
     }
 }
@@ -349,6 +351,8 @@ pub struct VolumeInfo {
     #[schemars(with = "String")]
     pub compression: weft_proto::compression::Compression,
     /// The volume's I/O limits and weight.
+    #[serde(serialize_with = "crate::shapes::shaped::<crate::shapes::QosInfo, _, _>")]
+    #[schemars(with = "crate::shapes::QosInfo")]
     pub qos: weft_state::services::Qos,
     /// The volume's labels.
     pub labels: weft_state::labels::Labels,

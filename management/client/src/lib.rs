@@ -26,6 +26,7 @@
 mod adapter;
 pub mod adapter_protocol;
 mod agent;
+mod agent_state;
 mod backup_schedule;
 mod client;
 mod clone;
@@ -36,6 +37,7 @@ mod copies;
 mod credential_store;
 mod credentials;
 mod dedup;
+mod disposal;
 mod doctor;
 pub mod doctor_protocol;
 mod drain;
@@ -66,6 +68,7 @@ pub mod qemu;
 mod qos;
 mod quorum;
 mod rebuild;
+mod records;
 mod reencode;
 mod refusal;
 mod replication;
@@ -77,6 +80,7 @@ mod security;
 mod selection;
 mod serving;
 mod settings;
+mod shapes;
 mod shutdown;
 mod snapshot;
 mod stop_reservation;
@@ -86,17 +90,19 @@ mod trash;
 mod unfinished;
 mod upgrade;
 pub mod validate;
+pub mod values;
 pub mod view;
 mod volume;
 mod volume_change;
 mod withdrawal;
+mod work;
 mod writers;
 
 pub use adapter::{
     AdapterAccess, AdapterAttachment, AdapterDetachment, AdapterHandle, AdapterInfo, AdapterSocket,
     AdapterSocketInfo, AdapterSpec, RemovedAdapter, local_node,
 };
-pub use agent::{AgentState, DriveConnection, IN_NO_CLUSTER, OwnedVolume};
+pub use agent_state::{AgentState, DriveConnection, IN_NO_CLUSTER, OwnedVolume, WHOLE_STATE};
 pub use backup_schedule::{BackupScheduleInfo, BackupSubject};
 pub use client::Client;
 pub use clone::FlattenProgress;
@@ -131,6 +137,7 @@ pub use pool::{ChangedPool, CreatedPool, DeletedPool, FastPoolSpec, PoolChange, 
 pub use protection::{GapInfo, ProtectionInfo};
 pub use qos::QosChange;
 pub use rebuild::RebuildStatus;
+pub use records::{NodeRecord, Outline, VolumeRecord};
 pub use reencode::ReencodeProgress;
 pub use replication::{
     Drill, EndedReplication, ForcedPromotion, PEER_MAY_BE_UP, RecoveryPoint, ReplicationChange,
@@ -152,13 +159,15 @@ pub use trash::TrashedVolume;
 pub use unfinished::UnfinishedVolume;
 pub use upgrade::{FinishedUpgrade, NodeVersion, UpgradeStatus};
 pub use volume::{
-    DeletedVolume, MovedVolume, RenamedVolume, SizedVolume, UnpinnedVolume, VolumeDetails, VolumeSpec,
-    VolumeState,
+    DeletedVolume, MovedVolume, RenamedVolume, Salvaged, SizedVolume, UnpinnedVolume, VolumeDetails,
+    VolumeSpec, VolumeState,
 };
 pub use volume_change::{ChangedVolume, VolumeChange};
 pub use weft_message::{Message, Reason};
+pub use weft_state::Scope;
 pub use weft_state::model::{Cause, Closing, Strength};
 pub use weft_state::settings::{ExtraOptions, VolumeOptions};
+pub use work::WorkKind;
 
 #[cfg(test)]
 mod tests;

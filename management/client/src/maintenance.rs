@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::Serialize;
 use weft_proto::band::Band;
+use weft_proto::grpc::admin::StateParts;
 use weft_proto::id::{DriveId, NodeId};
 use weft_state::capacity::Forecast;
 use weft_state::healing::HealCommand;
@@ -16,7 +17,7 @@ use weft_state::model::Need;
 use weft_state::redundancy::MissingDrives;
 use weft_state::{ClusterMap, Command};
 
-use crate::agent::AgentState;
+use crate::agent_state::AgentState;
 use crate::node::node_named;
 use crate::{Client, Error, Result, format_bytes, format_count, format_duration, quorum, view};
 
@@ -84,7 +85,7 @@ impl Client {
     }
 
     async fn set_maintenance(&self, name: &str, duration: Option<Duration>) -> Result<Maintenance> {
-        let node = node_named(&self.map().await?, name)?.id;
+        let node = node_named(&self.map_without_volumes().await?, name)?.id;
         let now = self.cluster_time().await?;
         let until = duration.map(|duration| now + duration.as_secs());
         let command = Command::Heal(HealCommand::SetMaintenance { node, until });
@@ -119,9 +120,23 @@ impl Client {
             .extend(self.reserved_against(&map, &stopped).await?);
         // The map lags a failure by seconds, so every agent is asked.
         let up = map.nodes.values().filter(|node| view::node_is_up(node));
-        let probes =
-            up.map(|node| async { Some((node.id, self.inspect(&node.control_address).await.ok()?)) });
-        let agents: BTreeMap<NodeId, AgentState> = join_all(probes).await.into_iter().flatten().collect();
+        let parts = StateParts {
+            health: false,
+            ..crate::WHOLE_STATE
+        };
+        let probes = up.map(|node| async {
+            let state = self.inspect_parts(&node.control_address, parts.clone(), map.volumes.len());
+            (node.id, state.await)
+        });
+        let mut agents = BTreeMap::new();
+        for (node, state) in join_all(probes).await {
+            match state {
+                Ok(state) => agents.extend([(node, state)]),
+                Err(error) if error.kind() == crate::ErrorKind::Unreachable => {}
+                // An agent whose reply cannot be read is not absent.
+                Err(error) => return Err(error),
+            }
+        }
         for (node, agent) in agents.iter().filter(|(node, _)| stopped.contains(node)) {
             let node = view::node_name(&map, *node);
             let guests = agent.guests().into_keys();

@@ -6,16 +6,17 @@ use weft_state::map::Node;
 use weft_state::rule::PlacementCommand;
 use weft_state::{ClusterMap, Command};
 
-use crate::agent::{AgentState, DriveConnection, OwnedVolume};
+use crate::agent_state::{AgentState, DriveConnection, OwnedVolume};
 use crate::{Client, Error, ErrorKind, NodeInfo, Result, quorum, view};
 
 /// A node in a list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct NodeSummary {
     /// The node's entry in the cluster map.
-    #[serde(flatten)]
+    #[serde(skip)]
     pub node: Node,
     /// Whether it has drives, and all of them are out.
+    #[serde(skip)]
     pub out: bool,
     /// Number of its local drives.
     #[serde(skip)]
@@ -33,8 +34,10 @@ pub struct NodeDetails {
     /// The agent's state; `None` if it is unreachable.
     pub live: Option<AgentState>,
     /// The node's entry in the cluster map.
+    #[serde(skip)]
     pub node: Node,
     /// As [`NodeSummary::out`].
+    #[serde(skip)]
     pub out: bool,
     /// The agent's drive connections from `live`, each with the drive's name.
     #[serde(skip)]
@@ -69,7 +72,10 @@ impl Client {
     pub async fn node(&self, name: &str) -> Result<NodeDetails> {
         let map = self.map().await?;
         let node = node_named(&map, name)?;
-        let live = match self.inspect(&node.control_address).await {
+        let live = match self
+            .inspect_parts(&node.control_address, crate::WHOLE_STATE, map.volumes.len())
+            .await
+        {
             Err(error) if error.kind() == ErrorKind::Unreachable => None,
             result => Some(result?),
         };

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
+use weft_proto::grpc::admin::StateParts;
 use weft_proto::id::NodeId;
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
@@ -11,7 +12,7 @@ use weft_state::map::{Node, Phase, Volume};
 use weft_state::redundancy::VolumeHealth;
 
 use crate::Client;
-use crate::agent::{AgentState, OwnedVolume};
+use crate::agent_state::{AgentState, OwnedVolume};
 use crate::{ConnectedHost, view};
 
 /// The live state of the agents that own a set of volumes.
@@ -43,23 +44,36 @@ impl Owners {
         let owners = volumes
             .iter()
             .filter_map(|volume| map.nodes.get(&volume.phase.owner()?.node));
-        Self::query_nodes(client, owners.collect()).await
+        Self::query_nodes(client, map, owners.collect()).await
     }
 
     /// Queries every node that is up concurrently, since a host may be connected to any.
     pub(crate) async fn query_all(client: &Client, map: &ClusterMap) -> Self {
-        Self::query_nodes(client, map.nodes.values().collect()).await
+        Self::query_nodes(client, map, map.nodes.values().collect()).await
     }
 
-    async fn query_nodes(client: &Client, nodes: Vec<&Node>) -> Self {
+    /// Asks `nodes` about the volumes of `map`.
+    async fn query_nodes(client: &Client, map: &ClusterMap, nodes: Vec<&Node>) -> Self {
+        let ids = map.volumes.keys().filter(|_| map.is_partial);
+        let parts = &StateParts {
+            all_volumes: !map.is_partial,
+            volume_ids: ids.map(|id| id.0).collect(),
+            ..StateParts::default()
+        };
         let addresses: BTreeMap<NodeId, String> = nodes
             .into_iter()
             .filter(|node| view::node_is_up(node))
             .map(|node| (node.id, node.control_address.clone()))
             .collect();
-        let queries = addresses
-            .into_iter()
-            .map(|(node, address)| async move { (node, client.inspect(&address).await.ok()) });
+        let queries = addresses.into_iter().map(|(node, address)| async move {
+            (
+                node,
+                client
+                    .inspect_parts(&address, parts.clone(), map.volumes.len())
+                    .await
+                    .ok(),
+            )
+        });
         Self {
             agents: join_all(queries).await.into_iter().collect(),
         }

@@ -100,6 +100,12 @@ impl<'a> Plan<'a> {
         });
     }
 
+    /// Whether the commands are applied to a copy of the map first. A single command is atomic, and needs only the leader's
+    /// verdict.
+    pub(crate) fn has_dry_run(&self) -> bool {
+        self.steps.len() > 1
+    }
+
     /// Checks the commands, and passes each log entry to `propose`, which returns a refusal as a reply.
     pub(crate) async fn execute<F: Future<Output = Result<Reply>>>(
         mut self,
@@ -116,8 +122,7 @@ impl<'a> Plan<'a> {
             _ => true,
         };
         self.steps.sort_by_key(is_predictable);
-        // A single command is atomic, and the leader's verdict is enough.
-        if self.steps.len() > 1 {
+        if self.has_dry_run() {
             self.check_rights(role)?;
             self.dry_run(role)?;
         }

@@ -25,7 +25,7 @@ use crate::{Client, Error, PoolInfo, Result, existing, format_bytes, refusal, va
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct PoolSummary {
     /// The pool's entry in the cluster map.
-    #[serde(flatten)]
+    #[serde(skip)]
     pub pool: Pool,
     /// Number of volumes in the pool.
     #[serde(skip)]
@@ -367,7 +367,7 @@ impl Client {
     /// # Errors
     /// `Refused` if the pool has no room for copies at all.
     pub async fn check_room_for_copy(&self, name: &str, bytes: u64) -> Result<Option<String>> {
-        let map = self.map().await?;
+        let map = self.map_without_volumes().await?;
         let pool = pool_named(&map, name)?;
         if pool.pressure.admission.refuses_copies() {
             let message = format!("pool {name} is full, or the rest of it is kept for hosts");
@@ -377,7 +377,7 @@ impl Client {
         }
         // Errors are ignored, since the caller may lack the right to read the health. The owner stops the copy in time
         // anyway.
-        let health = self.assessment().await.ok();
+        let health = self.assessment_of_pools(&[]).await.ok();
         let room = health.and_then(|health| health.pools.get(&pool.id)?.free_for_copies_bytes);
         Ok(room.filter(|room| *room < bytes).map(|room| {
             format!(
@@ -393,7 +393,7 @@ impl Client {
     /// # Errors
     /// `Refused` if the pool has volumes.
     pub async fn delete_pool(&self, name: &str) -> Result<DeletedPool> {
-        let pool = pool_named(&self.map().await?, name)?.id;
+        let pool = pool_named(&self.map_without_volumes().await?, name)?.id;
         self.propose(Command::DeletePool { pool }).await?;
         Ok(DeletedPool {
             pool: name.to_owned(),

@@ -7,7 +7,7 @@ use weft_state::map::Volume;
 use weft_state::model::{Cause, Closing, Gap, Protection, SourceRole, Strength};
 use weft_state::redundancy::VolumeHealth;
 use weft_state::report::Reports;
-use weft_state::{ClusterMap, ClusterState};
+use weft_state::{ClusterMap, ClusterState, Scope};
 
 use crate::volume::volume_named;
 use crate::{Client, Error, Result, view};
@@ -95,9 +95,11 @@ impl GapInfo {
 impl Client {
     /// Returns the protection of all data of a volume.
     pub async fn protection_of(&self, name: &str) -> Result<ProtectionInfo> {
-        let map = self.map().await?;
+        let map = self.map_with(name).await?;
         let volume = volume_named(&map, name)?;
-        let protection = self.protection(&map, &self.assessment().await?, volume).await?;
+        let protection = self
+            .protection(&map, &self.assessment_for(&map).await?, volume)
+            .await?;
         Ok(ProtectionInfo::new(&map, volume, &protection))
     }
 
@@ -136,7 +138,7 @@ impl Client {
         if sources.all(|source| source.role != SourceRole::Base || source.volume.is_some()) {
             return Ok(());
         }
-        let health = self.assessment().await?;
+        let health = self.assessment_of(&Scope::of([volume.id])).await?;
         let is_lost = match health.protection.get(&volume.id) {
             Some(protection) => protection.lacks_source,
             None => health

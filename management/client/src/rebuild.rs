@@ -173,7 +173,13 @@ fn delay(map: &ClusterMap, awaited: &[&Drive]) -> Option<String> {
 fn missing_reports(map: &ClusterMap, health: &ClusterHealth) -> Option<String> {
     let is_unknown = |volume: &&Volume| {
         let status = health.volumes.get(&volume.id);
-        status.is_some_and(|status| status.stored_bytes.is_none() || map.awaits_epoch(volume))
+        // A volume operator's map lacks the fast pool, and so cannot tell which tiers the volume is to have.
+        let fast = map.pools.get(&volume.pool).and_then(|pool| pool.fast_pool);
+        let awaits_epoch = match fast {
+            Some(fast) if !map.pools.contains_key(&fast.pool) => volume.next_geometry.is_some(),
+            _ => map.awaits_epoch(volume),
+        };
+        status.is_some_and(|status| status.stored_bytes.is_none() || awaits_epoch)
     };
     let names: Vec<&str> = map
         .volumes

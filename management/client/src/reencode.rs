@@ -1,12 +1,9 @@
 //! Changing the erasure code of a volume that is in use, and the progress of that or of a move to another pool.
 
-use std::collections::BTreeSet;
-
 use serde::Serialize;
 use weft_proto::band::Geometry;
-use weft_proto::id::VolumeId;
+use weft_state::Scope;
 use weft_state::map::Volume;
-use weft_state::model::Cause;
 
 use crate::text::as_display;
 use crate::volume::volume_named;
@@ -30,20 +27,12 @@ pub struct ReencodeProgress {
 }
 
 impl Client {
-    /// Returns the volumes that have data in a former erasure code.
-    pub async fn reencoding_volumes(&self) -> Result<BTreeSet<VolumeId>> {
-        let verdicts = self.assessment().await?.protection.into_iter();
-        let reencoding =
-            verdicts.filter(|(_, verdict)| verdict.gaps.iter().any(|gap| gap.cause == Cause::FormerCode));
-        Ok(reencoding.map(|(id, _)| id).collect())
-    }
-
     /// Returns how far the re-encoding of a volume is, or its move to another pool. The work is done when all data of the
     /// volume, in whichever pool, base or store, is as the volume's settings promise.
     pub async fn reencode_progress(&self, name: &str) -> Result<ReencodeProgress> {
-        let health = self.assessment().await?;
+        let health = self.assessment_of(&Scope::named(name)).await?;
         // A verdict that the work is done must not meet an older map.
-        let map = self.map().await?;
+        let map = self.map_with(name).await?;
         let volume = volume_named(&map, name)?;
         let protection = self.protection(&map, &health, volume).await?;
         let gaps = Vec::from_iter(protection.open_gaps());

@@ -11,6 +11,14 @@ use weft_state::rule::EXPOSED_SERVERS_MAX;
 
 use crate::{Error, format_bytes, format_count, format_names, view};
 
+/// Whether [`to_error`] needs a map with all volumes.
+pub(crate) fn names_volumes(refusal: &Refusal) -> bool {
+    matches!(
+        refusal,
+        Refusal::NodeInUse { .. } | Refusal::DriveInUse { .. } | Refusal::PoolInUse { .. }
+    )
+}
+
 /// Converts a refusal into an error, taking names from `map`.
 pub(crate) fn to_error(refusal: &Refusal, map: &ClusterMap) -> Error {
     let in_use = |noun: &str, name: &str| Reason::InUse {

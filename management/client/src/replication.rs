@@ -10,6 +10,7 @@ use std::time::Duration;
 use weft_message::message;
 use weft_proto::id::VolumeId;
 use weft_state::ClusterMap;
+use weft_state::Scope;
 use weft_state::map::Volume;
 use weft_state::model::Operation;
 use weft_state::services::replication::{Group, NewReplica, PlanChange, ReplicationCommand, Site};
@@ -226,9 +227,11 @@ impl Client {
             volumes: volumes.clone(),
         };
         self.propose_replication(remove).await?;
-        self.wait_until(|map| volumes.iter().all(|id| !map.volumes.contains_key(id)))
-            .await
-            .map(drop)
+        self.wait_until(Some(&Scope::of(volumes.iter().copied())), |map| {
+            volumes.iter().all(|id| !map.volumes.contains_key(id))
+        })
+        .await
+        .map(drop)
     }
 
     /// Lists the replications in which this cluster has the primaries or the replicas.
@@ -291,7 +294,7 @@ impl Client {
     /// # Errors
     /// `Refused` for a primary, and for a replication that is paused or has no peer.
     pub async fn sync_replication(&self, name: &str, is_full: bool) -> Result<ReplicationInfo> {
-        let request = group_named(&self.map().await?, name)?.requested() + 1;
+        let request = group_named(&self.map_of(&Scope::of_replication(name)).await?, name)?.requested() + 1;
         self.propose_replication(ReplicationCommand::Sync {
             group: name.to_owned(),
             request,

@@ -8,8 +8,8 @@ use weft_metadata::client::ClientError;
 use weft_proto::id::VolumeId;
 use weft_state::command::Refusal;
 use weft_state::map::Volume;
-use weft_state::salvage::{Loss, Outcome, REFUSAL_FIELD, SalvageCommand, SalvageRequest, unfenced_message};
-use weft_state::{ClusterMap, Command};
+use weft_state::salvage::{Outcome, REFUSAL_FIELD, SalvageCommand, SalvageRequest, unfenced_message};
+use weft_state::{ClusterMap, Command, Scope};
 
 use crate::node::node_named;
 use crate::volume::volume_named;
@@ -36,7 +36,8 @@ pub struct SalvageReport {
     pub outdated_drives: Vec<String>,
     /// The lost blocks.
     #[serde(flatten)]
-    pub loss: Loss,
+    #[serde(serialize_with = "crate::shapes::shaped::<crate::shapes::LossInfo, _, _>")]
+    pub loss: weft_state::salvage::Loss,
     /// The node that the operator has to power off and name before the salvage can start.
     pub needs_powered_off: Option<String>,
     /// Another reason why the salvage cannot start yet, with the way out.
@@ -65,7 +66,7 @@ impl Client {
     /// # Errors
     /// `Refused` while a missing drive may still return, and if the volume needs no salvage.
     pub async fn preview_salvage(&self, name: &str) -> Result<PendingSalvage> {
-        let map = self.map().await?;
+        let map = self.map_with(name).await?;
         let volume = volume_named(&map, name)?;
         let (volume, number) = (volume.id, volume.salvage.requests + 1);
         self.propose_salvage(SalvageCommand::Preview { volume, number })
@@ -113,7 +114,7 @@ impl Client {
     /// # Errors
     /// `Refused` if the volume cannot be salvaged, or if another request has replaced this one.
     pub async fn salvage_result(&self, pending: &PendingSalvage) -> Result<Option<SalvageReport>> {
-        let map = self.map().await?;
+        let map = self.map_of(&Scope::of([pending.volume])).await?;
         let volume = existing(&map, pending.volume)?;
         let is_this =
             |request: &SalvageRequest| (request.number, request.dry_run) == (pending.number, pending.dry_run);

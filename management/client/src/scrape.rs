@@ -6,8 +6,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde_json::Value;
 use weft_security::{Credential, SERVER_NAME};
+use weft_state::Feature;
 use weft_state::map::{Node, host_part};
-use weft_state::{ClusterMap, Feature};
 
 use crate::{Client, Result};
 
@@ -64,11 +64,12 @@ impl ScrapeTargets {
 }
 
 impl Client {
-    /// Asks the agents of `map` where they serve their metrics.
+    /// Asks the agents where they serve their metrics.
     ///
     /// # Errors
     /// `Refused` if the cluster is secure, and may have agents that accept no token.
-    pub async fn scrape_targets(&self, map: &ClusterMap) -> Result<ScrapeTargets> {
+    pub async fn scrape_targets(&self) -> Result<ScrapeTargets> {
+        let map = self.map_without_volumes().await?;
         if !map.security.is_open() {
             map.require(Feature::PrivateMetrics)?;
         }

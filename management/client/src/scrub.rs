@@ -7,8 +7,7 @@ use serde::Serialize;
 use weft_proto::id::VolumeId;
 use weft_state::map::{Origin, Phase, Volume};
 use weft_state::model::Operation;
-use weft_state::scrub::ScrubState;
-use weft_state::{ClusterMap, Command};
+use weft_state::{ClusterMap, Command, Scope};
 
 use crate::volume::volume_named;
 use crate::{Client, Error, Result, unix_now};
@@ -29,7 +28,9 @@ pub struct ScrubStatus {
     pub has_owner: bool,
     /// The pass in progress, and the last passes that have ended.
     #[serde(flatten)]
-    pub scrub: ScrubState,
+    #[serde(serialize_with = "crate::shapes::shaped::<crate::shapes::ScrubInfo, _, _>")]
+    #[schemars(with = "crate::shapes::ScrubInfo")]
+    pub scrub: weft_state::scrub::ScrubState,
 }
 
 /// A scrub pass that an operator has started.
@@ -40,7 +41,7 @@ pub struct StartedScrub {
     /// The volume's ID.
     #[serde(skip)]
     pub id: VolumeId,
-    /// The number of the pass. It has ended once [`ScrubState::last`] or [`ScrubState::partial`] has this number or a
+    /// The number of the pass. It has ended once `last` or `partial` has this number or a
     /// higher one.
     pub pass: u64,
     /// Whether an operator had started it before.
@@ -51,7 +52,8 @@ impl Client {
     /// Starts a pass over each of the named volumes and over their bases and stores, or over all volumes if there are no names. It replaces a periodic
     /// pass in progress.
     pub async fn start_scrub(&self, names: &[String]) -> Result<Vec<StartedScrub>> {
-        let first = self.map().await?;
+        let scope = scope_unless_all(names);
+        let first = self.read_map(scope.as_ref()).await?;
         let volumes = select(&first, names)?;
         let mut map = first.clone();
         for _ in 0..=START_ATTEMPTS {
@@ -88,14 +90,14 @@ impl Client {
                 return Ok(started);
             }
             self.propose_all(commands).await?;
-            map = self.map().await?;
+            map = self.read_map(scope.as_ref()).await?;
         }
         Err(Error::refused("periodic scrubs kept starting at the same time").with_hint("try again"))
     }
 
     /// Returns the scrub passes of the named volumes and of their bases and stores, or of all volumes if there are no names.
     pub async fn scrub_status(&self, names: &[String]) -> Result<Vec<ScrubStatus>> {
-        let map = self.map().await?;
+        let map = self.read_map(scope_unless_all(names).as_ref()).await?;
         let status = |volume: &Volume| ScrubStatus {
             volume: volume.name.clone(),
             id: volume.id,
@@ -104,6 +106,10 @@ impl Client {
         };
         Ok(select(&map, names)?.into_iter().map(status).collect())
     }
+}
+
+fn scope_unless_all(names: &[String]) -> Option<Scope> {
+    (!names.is_empty()).then(|| crate::snapshot::scope_of(names))
 }
 
 /// Returns the named volumes, followed by the bases and stores that hold their data, or all volumes if there are no names.

@@ -7,7 +7,7 @@ use weft_proto::nqn::Nqn;
 use weft_state::secrets::{
     Held, Holder, Kind, Kinds, Secret, SecretChange, SecretCommand, SecretSet, SecretStatus,
 };
-use weft_state::{ClusterMap, Command, Feature};
+use weft_state::{ClusterMap, Command, Feature, Scope};
 
 use crate::drive::drive_named;
 use crate::{Client, Error, ErrorKind, Result, view};
@@ -129,9 +129,16 @@ impl Client {
             .collect())
     }
 
+    async fn map_of_holder(&self, holder: &Holder) -> Result<ClusterMap> {
+        match holder {
+            Holder::Host(host) => self.map_of(&Scope::default().and_host(host)).await,
+            Holder::Target { .. } => self.map_without_volumes().await,
+        }
+    }
+
     /// Returns which secrets a host or an external target has, if any.
     pub async fn secret_summary(&self, holder: &Holder) -> Result<SecretSummary> {
-        Ok(SecretSummary::new(&self.map().await?, holder))
+        Ok(SecretSummary::new(&self.map_of_holder(holder).await?, holder))
     }
 
     /// Returns the secrets of a host or an external target.
@@ -245,7 +252,7 @@ impl Client {
     /// # Errors
     /// `Refused` for a local drive.
     pub async fn target_of_drive(&self, name: &str) -> Result<Holder> {
-        let map = self.map().await?;
+        let map = self.map_without_volumes().await?;
         Holder::of_drive(&drive_named(&map, name)?.home).ok_or_else(|| {
             Error::refused(format!(
                 "drive {name} is local, and only external drives have secrets"
@@ -255,7 +262,7 @@ impl Client {
 
     /// Lists the host NQNs that an external target has to allow.
     pub async fn agent_hosts(&self) -> Result<Vec<AgentHost>> {
-        let map = self.map().await?;
+        let map = self.map_without_volumes().await?;
         let hosts = map.nodes.values().filter_map(|node| {
             Some(AgentHost {
                 node: node.name.clone(),

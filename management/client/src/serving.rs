@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use weft_message::message;
 use weft_proto::id::VolumeId;
 use weft_proto::nqn::Nqn;
-use weft_state::ClusterMap;
+use weft_state::Scope;
 use weft_state::map::Volume;
 use weft_state::redundancy::VolumeHealth;
 
@@ -40,8 +40,8 @@ impl Client {
     }
 
     async fn lost_among(&self, volumes: &[VolumeId]) -> Result<Option<String>> {
-        let map = self.map().await?;
-        let health = self.assessment().await?;
+        let map = self.map_of(&Scope::of(volumes.iter().copied())).await?;
+        let health = self.assessment_for(&map).await?;
         let is_lost = |volume: &&Volume| {
             let status = health.volumes.get(&volume.id);
             status.is_some_and(|status| status.health == VolumeHealth::Lost) && !is_being_salvaged(volume)
@@ -55,7 +55,8 @@ impl Client {
     ///
     /// # Errors
     /// `Refused` if the cluster is shut down, or if the volume is unavailable.
-    pub async fn check_served(&self, map: &ClusterMap, subnqn: &Nqn) -> Result<()> {
+    pub async fn check_served(&self, subnqn: &Nqn) -> Result<()> {
+        let map = self.map_of(&Scope::of_subsystem(subnqn)).await?;
         map.check_running()?;
         let presents = |volume: &&Volume| {
             let mut snapshots = volume.services.snapshots.values();
@@ -69,7 +70,7 @@ impl Client {
         };
         let deadline = Instant::now() + FAILOVER_WAIT;
         loop {
-            let health = self.assessment().await?;
+            let health = self.assessment_of(&Scope::of([volume.id])).await?;
             let status = health.volumes.get(&volume.id);
             let Some(status) = status.filter(|status| status.health >= VolumeHealth::Unavailable) else {
                 return Ok(());

@@ -26,6 +26,8 @@ pub struct ClusterSettings {
     pub nodes: usize,
     /// When and how fast the cluster heals.
     #[serde(flatten)]
+    #[serde(serialize_with = "crate::shapes::shaped::<crate::shapes::PolicyInfo, _, _>")]
+    #[schemars(with = "crate::shapes::PolicyInfo")]
     pub policy: Policy,
     /// Whether freed space is not deallocated since a recovery, until its rate is set again.
     pub deallocation_paused: bool,
@@ -63,7 +65,7 @@ pub struct SettingsChange {
 impl Client {
     /// Returns the cluster's settings.
     pub async fn settings(&self) -> Result<ClusterSettings> {
-        let map = self.map().await?;
+        let map = self.map_without_volumes().await?;
         let status = self.metadata_status().await?;
         let cluster = crate::cluster::cluster_of(&map)?;
         Ok(ClusterSettings {
@@ -88,7 +90,7 @@ impl Client {
     /// then.
     pub async fn change_settings(&self, change: &SettingsChange) -> Result<ClusterSettings> {
         let commands = change.commands()?;
-        change.check_rates(&self.map().await?.policy)?;
+        change.check_rates(&self.map_without_volumes().await?.policy)?;
         self.propose_all(commands).await?;
         self.settings().await
     }

@@ -12,7 +12,7 @@ use weft_state::map::{Phase, Volume};
 use weft_state::model::Operation;
 use weft_state::shutdown::ShutdownCommand;
 
-use crate::agent::AgentState;
+use crate::agent_state::AgentState;
 use crate::owners::Owners;
 use crate::{Client, Error, ErrorKind, Result, format_duration, view};
 
@@ -115,7 +115,7 @@ impl Client {
         let is_settled = |map: &ClusterMap| {
             map.shutdown.is_none() || !map.volumes.values().any(|volume| is_served(map, volume))
         };
-        let (_, map) = self.wait_until(is_settled).await?;
+        let (_, map) = self.wait_until(None, is_settled).await?;
         if map.shutdown.is_none() {
             return Err(
                 Error::refused("the cluster was resumed before its volumes were closed")
@@ -191,7 +191,7 @@ impl Client {
             let volumes = map.existing_volumes().filter(|volume| !is_served(map, volume));
             list(volumes.map(|volume| volume.name.clone()))
         };
-        let (is_served, map) = self.wait_until(|map| unserved(map).is_empty()).await?;
+        let (is_served, map) = self.wait_until(None, |map| unserved(map).is_empty()).await?;
         warnings
             .extend((!is_served).then(|| format!("not served yet, see `weft health`: {}", unserved(&map))));
         Ok(ShutdownOutcome {

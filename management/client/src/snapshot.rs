@@ -13,7 +13,7 @@ use weft_proto::nqn::Nqn;
 use weft_state::map::Volume;
 use weft_state::model::Operation;
 use weft_state::services::{NewSnapshot, ServiceCommand, Snapshot};
-use weft_state::{ClusterMap, Command};
+use weft_state::{ClusterMap, Command, Scope};
 
 use crate::selection::selector_of_schedule;
 use crate::volume::volume_named;
@@ -90,11 +90,47 @@ pub struct SnapshotInfo {
     pub holds: Vec<String>,
     /// Whether Weft took the snapshot for an export, a backup or a replication.
     pub internal: bool,
+    /// Whether the snapshot may go with its volume without asking: no user has taken it, holds it or has attached it.
+    pub disposable: bool,
+    /// The UUID of the snapshot's namespace.
+    #[serde(skip)]
+    pub uuid: [u8; 16],
+    /// The snapshot's subsystem NQN.
+    #[serde(skip)]
+    pub subnqn: Option<Nqn>,
 }
 
 impl SnapshotInfo {
     pub(crate) fn new(map: &ClusterMap, volume: &Volume, id: SnapshotId, snapshot: &Snapshot) -> Self {
-        Self {
+        Clones::of(map).describe(volume, id, snapshot)
+    }
+}
+
+/// The clones of all snapshots of a map, so that a list need not search the volumes for each snapshot.
+pub(crate) struct Clones<'a> {
+    map: &'a ClusterMap,
+    names: BTreeMap<(VolumeId, SnapshotId), Vec<String>>,
+}
+
+impl<'a> Clones<'a> {
+    pub(crate) fn of(map: &'a ClusterMap) -> Self {
+        let mut names = BTreeMap::<_, Vec<_>>::new();
+        for clone in map.existing_volumes() {
+            if let Some(base) = clone.services.cloned_from() {
+                names
+                    .entry((base.volume, base.snapshot))
+                    .or_default()
+                    .push(clone.name.clone());
+            }
+        }
+        Self { map, names }
+    }
+
+    pub(crate) fn describe(&self, volume: &Volume, id: SnapshotId, snapshot: &Snapshot) -> SnapshotInfo {
+        let is_wanted = snapshot.purpose().is_wanted()
+            || snapshot.operator_holds().next().is_some()
+            || !snapshot.allowed_hosts.is_empty();
+        SnapshotInfo {
             volume: volume.name.clone(),
             name: snapshot.name.clone(),
             created_at: snapshot.created_at,
@@ -103,13 +139,17 @@ impl SnapshotInfo {
             exclusive_bytes: None,
             group: snapshot.group,
             schedule_seconds: snapshot.schedule(),
-            clones: map
-                .clones_of(volume.id, Some(id))
-                .map(|clone| clone.name.clone())
-                .collect(),
+            clones: self.names.get(&(volume.id, id)).cloned().unwrap_or_default(),
             allowed_hosts: snapshot.allowed_hosts.iter().cloned().collect(),
             holds: snapshot.holds.keys().cloned().collect(),
             internal: snapshot.purpose().is_internal(),
+            disposable: !is_wanted,
+            uuid: snapshot.uuid,
+            subnqn: self
+                .map
+                .cluster
+                .as_ref()
+                .map(|cluster| snapshot.subnqn(cluster.id)),
         }
     }
 }
@@ -142,7 +182,7 @@ impl Client {
         name: &str,
     ) -> Result<Vec<SnapshotInfo>> {
         validate::name("snapshot name", name)?;
-        let map = self.map().await?;
+        let map = self.map_of(&scope_of(volumes)).await?;
         let ids = volumes
             .iter()
             .map(|volume| Ok(volume_named(&map, volume.as_ref())?.id));
@@ -162,6 +202,7 @@ impl Client {
         delete: impl Fn(VolumeId, SnapshotId) -> Command,
     ) -> Result<Vec<(SnapshotId, SnapshotInfo)>> {
         let started = Instant::now();
+        let scope = Scope::of(ids.iter().copied());
         loop {
             let uuids: BTreeMap<VolumeId, [u8; 16]> = ids.iter().map(|id| (*id, rand::random())).collect();
             let new = NewSnapshot {
@@ -177,8 +218,8 @@ impl Client {
                     .all(|(volume, _, one)| !is_own(volume, one) || one.is_ready())
             };
             let (is_over, map, loss) = tokio::select! {
-                waited = self.wait_until(is_over) => waited.map(|(is_over, map)| (is_over, map, None))?,
-                loss = Box::pin(self.until_lost(ids)) => (false, self.map().await?, Some(loss)),
+                waited = self.wait_until(Some(&scope), is_over) => waited.map(|(is_over, map)| (is_over, map, None))?,
+                loss = Box::pin(self.until_lost(ids)) => (false, self.map_of(&scope).await?, Some(loss)),
             };
             let own: Vec<_> = map
                 .snapshots()
@@ -208,7 +249,9 @@ impl Client {
     /// Lists the snapshots of `volume`, or of all volumes for `None`. Each volume's snapshots go from oldest to newest.
     /// `exclusive_bytes` is counted only if a volume is given.
     pub async fn snapshots(&self, volume: Option<&str>) -> Result<Vec<SnapshotInfo>> {
-        let map = self.map().await?;
+        let map = self
+            .read_map(volume.map(|name| Scope::named(name).and_clones()).as_ref())
+            .await?;
         let named = volume.map(|name| volume_named(&map, name)).transpose()?;
         let count = async {
             let volume = named.filter(|volume| !volume.services.snapshots.is_empty())?;
@@ -234,9 +277,10 @@ impl Client {
         let listed = map.snapshots().filter(|(volume, ..)| {
             named.map_or(volume.allows(Operation::Count), |named| named.id == volume.id)
         });
+        let clones = Clones::of(&map);
         let info = |(volume, id, snapshot): (&Volume, SnapshotId, &Snapshot)| SnapshotInfo {
             exclusive_bytes: counted.exclusive_bytes.get(&id.0).copied(),
-            ..SnapshotInfo::new(&map, volume, id, snapshot)
+            ..clones.describe(volume, id, snapshot)
         };
         Ok(listed.map(info).collect())
     }
@@ -247,7 +291,7 @@ impl Client {
     /// `Refused` if the snapshot has clones or holds, or if it has hosts or is a point of a replication and
     /// `force` is not set.
     pub async fn delete_snapshot(&self, volume: &str, name: &str, force: bool) -> Result<SnapshotInfo> {
-        let map = self.map().await?;
+        let map = self.map_of(&Scope::named(volume).and_clones()).await?;
         let found = volume_named(&map, volume)?;
         let (id, snapshot) = snapshot_named(found, name)?;
         let hosts = Vec::from_iter(snapshot.allowed_hosts.iter().map(ToString::to_string));
@@ -279,7 +323,7 @@ impl Client {
     /// # Errors
     /// `Refused` if the volume is attached, or if the revert has not finished at the timeout.
     pub async fn revert_volume(&self, volume: &str, name: &str) -> Result<SnapshotInfo> {
-        let map = self.map().await?;
+        let map = self.map_of(&Scope::named(volume).and_clones()).await?;
         let found = volume_named(&map, volume)?;
         let ((snapshot, known), id) = (snapshot_named(found, name)?, found.id);
         let revert = ServiceCommand::Revert {
@@ -293,7 +337,7 @@ impl Client {
                 .get(&id)
                 .is_none_or(|found| found.services.pending_revert().is_none())
         };
-        let (is_done, latest) = self.wait_until(is_done).await?;
+        let (is_done, latest) = self.wait_until(Some(&Scope::of([id])), is_done).await?;
         if !latest.volumes.contains_key(&id) {
             return Err(Error::refused(format!(
                 "volume {volume} was deleted during the revert"
@@ -311,7 +355,7 @@ impl Client {
 
     /// Revokes a host's access to a snapshot, and closes the host's connections.
     pub async fn detach_snapshot(&self, volume: &str, name: &str, host: &str) -> Result<Detachment> {
-        let map = self.map().await?;
+        let map = self.map_with(volume).await?;
         let found = volume_named(&map, volume)?;
         let (id, snapshot) = snapshot_named(found, name)?;
         let Some(host) = host::find_host(&snapshot.allowed_hosts, host) else {
@@ -343,7 +387,7 @@ impl Client {
     /// # Errors
     /// `Refused` for values out of range. `NotFound` if there is no schedule to remove.
     pub async fn set_schedule(&self, volume: &str, every: Duration, keep: u32) -> Result<Vec<ScheduleInfo>> {
-        let map = self.map().await?;
+        let map = self.map_with(volume).await?;
         let (found, every_seconds) = (volume_named(&map, volume)?, every.as_secs());
         let schedules = &found.services.schedules;
         if let Some(selector) = selector_of_schedule(&map, found, every_seconds).filter(|_| keep == 0) {
@@ -371,7 +415,7 @@ impl Client {
 
     /// Lists the schedules of `volume`, or of all volumes for `None`.
     pub async fn schedules(&self, volume: Option<&str>) -> Result<Vec<ScheduleInfo>> {
-        let map = self.map().await?;
+        let map = self.read_map(volume.map(Scope::named).as_ref()).await?;
         let named = volume.map(|name| volume_named(&map, name)).transpose()?;
         let volumes = map
             .existing_volumes()
@@ -391,6 +435,11 @@ impl Client {
         });
         Ok(schedules.collect())
     }
+}
+
+pub(crate) fn scope_of(volumes: &[impl AsRef<str>]) -> Scope {
+    let names = volumes.iter().map(AsRef::as_ref);
+    names.fold(Scope::default(), Scope::and_named)
 }
 
 pub(crate) fn snapshot_named<'a>(volume: &'a Volume, name: &str) -> Result<(SnapshotId, &'a Snapshot)> {

@@ -172,7 +172,7 @@ impl Client {
         let request = async {
             let mut admin = agent::connect(address, self.identity())
                 .await?
-                .max_decoding_message_size(LOG_BYTES_MAX);
+                .max_decoding_message_size(LOG_BYTES_MAX + agent::STATE_BYTES_MAX);
             agent::reply(
                 address,
                 admin

@@ -30,8 +30,8 @@ fn to_json(value: impl Serialize) -> Value {
     serde_json::to_value(value).unwrap()
 }
 
-/// Returns the JSON of an object without its field `info`.
-fn released_json(value: impl Serialize) -> Value {
+/// Returns the fields that `value` has beside `info`.
+fn beside_info(value: impl Serialize) -> Value {
     let mut value = to_json(value);
     value.as_object_mut().unwrap().remove("info").unwrap();
     value
@@ -89,15 +89,6 @@ fn health(volume: Value) -> ClusterHealth {
     serde_json::from_value(json!({ "status": "ok", "volumes": { "1": volume } })).unwrap()
 }
 
-/// Returns the JSON of `value` with more fields.
-fn with_fields(value: impl Serialize, fields: Value) -> Value {
-    let (mut value, Value::Object(fields)) = (to_json(value), fields) else {
-        panic!("fields are an object");
-    };
-    value.as_object_mut().unwrap().extend(fields);
-    value
-}
-
 /// Node `b`, which reports `volume` for `v`, or does not reply.
 fn owner(volume: Option<Value>) -> Owners {
     let state =
@@ -134,16 +125,8 @@ fn status_has_the_released_json() {
 }
 
 #[test]
-fn drive_and_host_lists_have_the_released_json() {
+fn the_host_list_has_the_released_json() {
     let map = map();
-    assert_eq!(
-        released_json(DriveSummary::new(&map, &status(), &map.drives[&DriveId(1)])),
-        json!({
-            "name": "a-1", "id": "d1", "state": "unreachable", "class": "tlc", "bytes": 2 << 20,
-            "flags": [], "errors": 0,
-            "allocated_bytes": 1 << 20, "domain": "a", "registrations": { "1": "Fenced", "2": "Registered" },
-        })
-    );
     assert_eq!(
         to_json(host::host_access(&map)),
         json!([{ "host": HOST, "volumes": ["v"], "proof": "none", "from": [] }])
@@ -151,7 +134,7 @@ fn drive_and_host_lists_have_the_released_json() {
 }
 
 #[test]
-fn derived_fields_stay_out_of_the_json() {
+fn no_stored_struct_is_in_the_json() {
     let map = map();
     let (node, drive, pool) = (
         &map.nodes[&NodeId(2)],
@@ -160,20 +143,18 @@ fn derived_fields_stay_out_of_the_json() {
     );
     let summary = NodeSummary::new(&map, node);
     assert_eq!((summary.drives, summary.volumes), (0, 1));
-    assert_eq!(released_json(summary), with_fields(node, json!({ "out": false })));
+    assert_eq!(beside_info(summary), json!({}));
     assert_eq!(
-        released_json(NodeDetails::new(&map, node, None)),
-        json!({ "node": node, "live": null, "out": false })
+        beside_info(NodeDetails::new(&map, node, None)),
+        json!({ "live": null })
     );
     let details = DriveDetails::new(&map, &status(), drive);
-    assert_eq!(details.registered_nodes, ["b"]);
-    assert_eq!(
-        released_json(details),
-        with_fields(drive, json!({ "status": "unreachable", "flags": [] }))
-    );
+    assert_eq!(details.info.registered_nodes, ["b"]);
+    assert_eq!(beside_info(details), json!({}));
+    assert_eq!(beside_info(DriveSummary::new(&map, &status(), drive)), json!({}));
     let summary = PoolSummary::new(&map, pool);
     assert_eq!(summary.volumes, 1);
-    assert_eq!(released_json(summary), to_json(pool));
+    assert_eq!(beside_info(summary), json!({}));
 }
 
 #[test]
@@ -190,19 +171,12 @@ fn a_volume_waits_only_if_its_owner_is_down_or_it_lacks_a_lease_or_shards() {
     );
     let lost = VolumeDetails::new(&map, volume, &owner(None), &health(json!({ "health": "lost" })));
     assert_eq!(lost.state, VolumeState::WaitingForDrives);
-    let mut expected = with_fields(
-        volume,
-        json!({
-            "health": "healthy", "failures_to_spare": 1, "stored_bytes": null, "pinned_to": null, "reencode_bytes": 0,
-        }),
-    );
-    expected["state"] = "waiting for drives".into();
-    expected["live_bytes"] = 7.into();
-    expected["allocated_bytes"] = Value::Null;
+    let unleased = details(owner(Some(json!({ "leased": false, "live_bytes": 7 }))));
     assert_eq!(
-        released_json(details(owner(Some(json!({ "leased": false, "live_bytes": 7 }))))),
-        expected
+        (unleased.state, unleased.live_bytes),
+        (VolumeState::WaitingForDrives, Some(7))
     );
+    assert_eq!(beside_info(unleased), json!({ "salvage": { "loss": null } }));
 }
 
 #[test]

@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use weft_message::message;
 use weft_state::ClusterMap;
+use weft_state::Scope;
 use weft_state::map::Volume;
 use weft_state::services::ServiceCommand;
 
@@ -78,7 +79,9 @@ impl Client {
     /// # Errors
     /// `Refused` if another volume has the resulting name, or if `name` is the former name of several volumes in the trash.
     pub async fn restore_volume(&self, name: &str, new_name: Option<&str>) -> Result<(String, Vec<String>)> {
-        let map = self.map().await?;
+        let map = self
+            .map_of(&Scope::named(name).and_named(new_name.unwrap_or(name)))
+            .await?;
         let (volume, entry) = trashed_named(&map, name)?;
         let name = new_name.map_or(entry.name, str::to_owned);
         new_name
@@ -102,7 +105,7 @@ impl Client {
     /// # Errors
     /// `Refused` if the volume has clones, or if `name` is the former name of several volumes in the trash.
     pub async fn purge_volume(&self, name: &str) -> Result<TrashedVolume> {
-        let map = self.map().await?;
+        let map = self.map_of(&Scope::named(name).and_clones()).await?;
         let (volume, entry) = trashed_named(&map, name)?;
         self.propose(ServiceCommand::Purge { volume: volume.id }.into())
             .await?;
@@ -127,7 +130,6 @@ fn trashed_named<'a>(map: &'a ClusterMap, name: &str) -> Result<(&'a Volume, Tra
                 .with_hint(format!("name one of {}", format_names(&entries))),
         );
     }
-    found
-        .pop()
-        .ok_or_else(|| Error::not_found("deleted volume", name, all().map(|(_, trashed)| trashed.entry)))
+    let missing = || Error::missing("deleted volume", name).with_hint(message!("see `weft trash list`"));
+    found.pop().ok_or_else(missing)
 }

@@ -9,7 +9,7 @@ use weft_proto::filter;
 use weft_state::map::Volume;
 use weft_state::model::{Kind, Operation};
 use weft_state::services::{FillCommand, Filling, Lease};
-use weft_state::{ClusterMap, Command};
+use weft_state::{ClusterMap, Command, Scope};
 
 use crate::lease::Renewer;
 use crate::pool::pool_named;
@@ -54,7 +54,7 @@ impl Client {
         source: Option<[u8; 16]>,
         note: impl Fn(&str),
     ) -> Result<UnfinishedVolume> {
-        let map = self.map().await?;
+        let map = self.map_with(&spec.name).await?;
         spec.resolve(&map)?;
         let writer = rand::random_range(1..1 << 53);
         for volume in map.existing_volumes() {
@@ -98,7 +98,7 @@ impl Client {
             .await?;
         Ok(UnfinishedVolume::new(
             self,
-            volume_named(&self.map().await?, temporary_name)?,
+            volume_named(&self.map_with(temporary_name).await?, temporary_name)?,
             writer,
         ))
     }
@@ -123,7 +123,7 @@ impl Client {
         let is_unchanged = |map: &ClusterMap| current(map).flatten().as_ref() == Some(filling);
         self.clone()
             .with_timeout(WRITER_TIMEOUT)
-            .wait_until(|map| !is_unchanged(map))
+            .wait_until(Some(&Scope::of([volume.id])), |map| !is_unchanged(map))
             .await?;
         let stop = FillCommand::Stop {
             volume: volume.id,
@@ -131,7 +131,9 @@ impl Client {
             expired: Some(filling.lease),
         };
         self.propose(stop.into()).await?;
-        if current(&self.map().await?).is_some_and(|now| now.is_none_or(|filling| filling.writer != 0)) {
+        if current(&self.map_of(&Scope::of([volume.id])).await?)
+            .is_some_and(|now| now.is_none_or(|filling| filling.writer != 0))
+        {
             let message = format!("another import or restore is creating volume {}", filling.name);
             return Err(Error::refused(message).with_hint("choose another name"));
         }
@@ -149,7 +151,9 @@ impl Client {
             map.volume_named(temporary_name)
                 .is_none_or(|left| left.allows(Operation::Maintain))
         };
-        let (_, map) = self.wait_until(is_settled).await?;
+        let (_, map) = self
+            .wait_until(Some(&Scope::named(temporary_name)), is_settled)
+            .await?;
         if map.volume_named(temporary_name).is_some() {
             return Err(Error::refused(message!(
                 "volume {temporary_name} exists, so another attempt is running or was killed; if it was, run \
@@ -305,7 +309,10 @@ impl UnfinishedVolume {
                 .get(&volume)
                 .is_none_or(|left| left.allows(Operation::Maintain))
         };
-        let (_, map) = self.client.wait_until(is_settled).await?;
+        let (_, map) = self
+            .client
+            .wait_until(Some(&Scope::of([volume])), is_settled)
+            .await?;
         Ok(map
             .existing_volumes()
             .any(|left| left.id == volume && left.kind() == Kind::Unfinished))

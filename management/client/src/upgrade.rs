@@ -12,7 +12,7 @@ use weft_proto::grpc::admin::HashProgramRequest;
 use weft_state::map::Node;
 use weft_state::{ClusterMap, Level, Refusal};
 
-use crate::agent::AgentState;
+use crate::agent_state::AgentState;
 use crate::{Client, Error, Result, view};
 
 /// The version of an agent that reports none.
@@ -91,7 +91,7 @@ impl Client {
     /// Returns the cluster's level and each node's version. It asks the agents themselves, because a leader of an older
     /// release does not know their versions.
     pub async fn upgrade_status(&self) -> Result<UpgradeStatus> {
-        let map = self.map_at_any_level().await?;
+        let map = self.map_at_any_level(None).await?;
         let nodes = map.nodes.values().map(|node| async move {
             NodeVersion::new(node, self.inspect(&node.control_address).await.ok().as_ref())
         });
@@ -101,7 +101,7 @@ impl Client {
     /// Does [`Client::upgrade_status`], and has each agent hash its program.
     pub async fn upgrade_status_with_digests(&self) -> Result<UpgradeStatus> {
         let mut status = self.upgrade_status().await?;
-        let map = self.map_at_any_level().await?;
+        let map = self.map_at_any_level(None).await?;
         let digests = join_all(
             status
                 .nodes

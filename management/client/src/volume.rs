@@ -14,19 +14,19 @@ use weft_proto::nqn::Nqn;
 use weft_state::command::{NewVolume, Refusal};
 use weft_state::health::ClusterHealth;
 use weft_state::hosts::HostKind;
-use weft_state::labels::Labels;
+use weft_state::labels::{Labels, Selector};
 use weft_state::map::{Phase, Presentation, Volume};
 use weft_state::model::{Kind, Operation};
 use weft_state::redundancy::VolumeHealth;
+use weft_state::scope::{Listing, Page};
 use weft_state::services::ServiceCommand;
-use weft_state::{ClusterMap, Command};
+use weft_state::{ClusterMap, Command, Scope};
 
 use crate::cluster::cluster_id;
 use crate::node::node_named;
 use crate::owners::Owners;
 use crate::plan::Plan;
 use crate::pool::pool_named;
-use crate::text::as_display;
 use crate::{
     Client, Error, ExtraOptions, Result, TrashedVolume, VolumeChange, VolumeInfo, VolumeOptions,
     connect_lines, format_count, format_names, guest, refusal, validate, view,
@@ -195,24 +195,31 @@ impl fmt::Display for VolumeState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct VolumeDetails {
     /// The volume's entry in the cluster map.
-    #[serde(flatten)]
+    #[serde(skip)]
     pub volume: Volume,
     /// The volume's state.
-    #[serde(serialize_with = "as_display")]
+    #[serde(skip)]
     pub state: VolumeState,
     /// The health of the volume's weakest band; `None` while the volume is being deleted.
+    #[serde(skip)]
     pub health: Option<VolumeHealth>,
     /// How many more failure domains may fail without making any of the volume's data unreadable.
+    #[serde(skip)]
     pub failures_to_spare: Option<u8>,
     /// Data that hosts have stored; `None` if the owner did not report it.
+    #[serde(skip)]
     pub stored_bytes: Option<u64>,
     /// The name of the node that the volume is pinned to.
+    #[serde(skip)]
     pub pinned_to: Option<String>,
     /// Drive space of the data that still has to be re-encoded in the volume's erasure code.
+    #[serde(skip)]
     pub reencode_bytes: u64,
     /// As [`OwnedVolume::live_bytes`](crate::OwnedVolume::live_bytes); `None` if the owner did not report it.
+    #[serde(skip)]
     pub live_bytes: Option<u64>,
     /// As [`OwnedVolume::allocated_bytes`](crate::OwnedVolume::allocated_bytes); `None` if the owner did not report it.
+    #[serde(skip)]
     pub allocated_bytes: Option<u64>,
     /// The name of the owner's node.
     #[serde(skip)]
@@ -223,8 +230,18 @@ pub struct VolumeDetails {
     /// The volume's [`connect_lines`].
     #[serde(skip)]
     pub connect: Vec<String>,
+    /// What salvages have given up.
+    pub salvage: Salvaged,
     /// The volume in its documented JSON shape.
     pub info: VolumeInfo,
+}
+
+/// What the salvages of a volume have given up.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Salvaged {
+    /// The current loss; `None` if the volume was never salvaged.
+    #[serde(serialize_with = "crate::shapes::shaped_option::<crate::shapes::LossInfo, _, _>")]
+    pub loss: Option<weft_state::salvage::Loss>,
 }
 
 /// A volume that was created or resized.
@@ -287,29 +304,43 @@ impl Client {
     /// Lists all volumes, except those in the trash and the hidden stores of de-duplication.
     pub async fn volumes(&self) -> Result<Vec<VolumeDetails>> {
         let map = self.map().await?;
-        let volumes: Vec<_> = map.volumes_for(Operation::List).collect();
-        let owners = Owners::query_all(self, &map).await;
-        let health = self.assessment().await?;
-        Ok(volumes
-            .iter()
-            .map(|volume| VolumeDetails::new(&map, volume, &owners, &health))
-            .collect())
+        self.details_of(&map, map.volumes_for(Operation::List).collect())
+            .await
+    }
+
+    /// Returns the first `limit` of [`Self::volumes`] that `selector` selects, and whose names follow `after`.
+    pub async fn volume_page(
+        &self,
+        selector: Option<Selector>,
+        after: Option<String>,
+        limit: usize,
+    ) -> Result<Vec<VolumeDetails>> {
+        let listing = Listing::Volumes(selector);
+        let page = Page {
+            listing,
+            after,
+            limit,
+        };
+        let map = self.map_of(&Scope::of_page(page.clone())).await?;
+        self.details_of(&map, page.select(&map, map.volumes.values(), &BTreeSet::new()))
+            .await
+    }
+
+    async fn details_of(&self, map: &ClusterMap, volumes: Vec<&Volume>) -> Result<Vec<VolumeDetails>> {
+        let owners = Owners::query_all(self, map).await;
+        let health = self.assessment_for(map).await?;
+        let details = |volume| VolumeDetails::new(map, volume, &owners, &health);
+        Ok(volumes.into_iter().map(details).collect())
     }
 
     /// Returns one volume.
     pub async fn volume(&self, name: &str) -> Result<VolumeDetails> {
-        let map = self.map().await?;
+        let map = self.map_with(name).await?;
         self.volume_details(&map, volume_named(&map, name)?).await
     }
 
     pub(crate) async fn volume_details(&self, map: &ClusterMap, volume: &Volume) -> Result<VolumeDetails> {
-        let owners = Owners::query_all(self, map).await;
-        Ok(VolumeDetails::new(
-            map,
-            volume,
-            &owners,
-            &self.assessment().await?,
-        ))
+        Ok(self.details_of(map, vec![volume]).await?.remove(0))
     }
 
     /// Creates a thin-provisioned volume. Returns without waiting for an owner to serve it.
@@ -364,7 +395,7 @@ impl Client {
     /// # Errors
     /// `Refused` if the node is down, is being drained or lacks a filter, or if the move has not finished at the timeout.
     pub async fn move_volume(&self, name: &str, to: &str) -> Result<MovedVolume> {
-        let map = self.map().await?;
+        let map = self.map_with(name).await?;
         let (volume, node) = (volume_named(&map, name)?.id, node_named(&map, to)?.id);
         if !view::node_is_up(&map.nodes[&node]) {
             return Err(refusal::to_error(&Refusal::NodeIsDown(node), &map));
@@ -397,7 +428,9 @@ impl Client {
             map.volume_named(name)
                 .is_none_or(|volume| matches!(volume.phase, Phase::Serving { owner } if owner.node == node))
         };
-        let (finished, map) = self.wait_until(moved_or_deleted).await?;
+        let (finished, map) = self
+            .wait_until(Some(&Scope::named(name)), moved_or_deleted)
+            .await?;
         let volume = volume_named(&map, name)?;
         if !finished {
             let outcome = if volume.move_to == Some(node) {
@@ -481,7 +514,7 @@ impl Client {
     /// `Refused` if `force` is not set and the volume is attached or would lose snapshots, or if the deletion has not
     /// finished at the timeout.
     pub async fn delete_volume(&self, name: &str, force: bool) -> Result<DeletedVolume> {
-        let map = self.map().await?;
+        let map = self.map_of(&Scope::named(name).and_clones()).await?;
         let volume = volume_named(&map, name)?;
         // Skip the check for a volume that is already being deleted, so that a repeated call waits for the first deletion.
         if volume.allows(Operation::Maintain) {
@@ -501,7 +534,7 @@ impl Client {
             let at = crate::unix_now();
             self.propose(ServiceCommand::Trash { volume: id, at }.into())
                 .await?;
-            let map = self.map().await?;
+            let map = self.map_of(&Scope::of([id]).and_clones()).await?;
             self.wait_for_withdrawals(&map, |volume| volume.id == id).await?;
             trash = map
                 .volumes
@@ -580,7 +613,7 @@ impl Client {
 
     /// Deletes a volume that holds nothing of value, for example after a failed import. Bypasses the trash.
     pub async fn discard_volume(&self, name: &str) -> Result<()> {
-        let map = self.map().await?;
+        let map = self.map_with(name).await?;
         let volume = volume_named(&map, name)?;
         self.propose(Command::DeleteVolume { volume: volume.id }).await?;
         self.wait_for_deletion(volume).await
@@ -588,7 +621,9 @@ impl Client {
 
     pub(crate) async fn wait_for_deletion(&self, volume: &Volume) -> Result<()> {
         let (deleted, _) = self
-            .wait_until(|map| !map.volumes.contains_key(&volume.id))
+            .wait_until(Some(&Scope::of([volume.id])), |map| {
+                !map.volumes.contains_key(&volume.id)
+            })
             .await?;
         if !deleted {
             return Err(Error::refused(format!(
@@ -622,6 +657,12 @@ impl VolumeState {
 }
 
 impl VolumeDetails {
+    /// As [`VolumeRecord::is_provisioned`](crate::VolumeRecord::is_provisioned).
+    #[must_use]
+    pub fn is_provisioned(&self) -> bool {
+        self.volume.allows(Operation::Provision)
+    }
+
     pub(crate) fn new(map: &ClusterMap, volume: &Volume, owners: &Owners, health: &ClusterHealth) -> Self {
         let info = VolumeInfo::new(map, volume, owners, health);
         let status = health.volumes.get(&volume.id);
@@ -641,6 +682,9 @@ impl VolumeDetails {
                 .iter()
                 .any(|host| map.host_kind(host) == HostKind::Network && map.has_secrets(host)),
             connect: connect_lines(map, volume),
+            salvage: Salvaged {
+                loss: volume.salvage.loss.clone(),
+            },
             info,
         }
     }

@@ -6,9 +6,9 @@ use weft_proto::id::VolumeId;
 use weft_proto::nqn::Nqn;
 use weft_state::labels::{self, LabelChanges, Labels};
 use weft_state::map::Volume;
-use weft_state::services::{LabelCommand, Qos, ServiceCommand};
+use weft_state::services::{LabelCommand, ServiceCommand};
 use weft_state::tiers::{Placement, TierCommand};
-use weft_state::{ClusterMap, Command};
+use weft_state::{ClusterMap, Command, Scope};
 
 use crate::plan::{APPLIED, Plan};
 use crate::pool::pool_named;
@@ -51,7 +51,7 @@ pub struct ChangedVolume {
     /// Its subsystem NQN.
     pub subnqn: Nqn,
     /// Its limits and weight after the change.
-    pub qos: Qos,
+    pub qos: weft_state::services::Qos,
     /// Its erasure code before the change.
     pub previous_ec: Geometry,
     /// Its pool before the change.
@@ -77,7 +77,7 @@ impl Client {
     /// setting, and without [consent](Client::allowing_less_protection) if a volume would lose protection or retention.
     pub async fn change_volume(&self, name: &str, change: &VolumeChange) -> Result<ChangedVolume> {
         change.validate()?;
-        let map = self.map().await?;
+        let map = self.map_for_change(name, change).await?;
         let volume = volume_named(&map, name)?;
         let labels = labels::changed(&volume.services.labels, &change.labels_of(volume));
         let destination = change.destination(&map, volume)?;
@@ -108,13 +108,32 @@ impl Client {
         })
     }
 
+    /// Reads the volumes on which the dry run of `change` depends.
+    async fn map_for_change(&self, name: &str, change: &VolumeChange) -> Result<ClusterMap> {
+        let scope = Scope {
+            has_clones: change.geometry.is_some()
+                || change.pool.is_some()
+                || change.cancel_move
+                || change.extra.no_flatten.is_some(),
+            ..Scope::named(name).and_named(change.name.as_deref().unwrap_or(name))
+        };
+        let map = self.map_of(&scope).await?;
+        let volume = volume_named(&map, name)?;
+        // A guarantee competes with those of all other volumes.
+        let may_need_guarantee = change.extra.guarantee.unwrap_or(volume.is_guaranteed());
+        if may_need_guarantee && change.plan(&map, volume)?.has_dry_run() {
+            return self.map().await;
+        }
+        Ok(map)
+    }
+
     /// Returns the volume that was `changed`, even if another one has its name by now.
     ///
     /// # Errors
     /// Each says that the change was applied.
     pub async fn volume_after(&self, changed: &ChangedVolume) -> Result<VolumeDetails> {
         let details = async {
-            let map = self.map().await?;
+            let map = self.map_of(&Scope::of([changed.id])).await?;
             let deleted = || Error::refused(format!("volume {} has been deleted meanwhile", changed.volume));
             self.volume_details(&map, map.volumes.get(&changed.id).ok_or_else(deleted)?)
                 .await

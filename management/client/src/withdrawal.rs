@@ -2,6 +2,7 @@
 
 use weft_message::message;
 use weft_state::ClusterMap;
+use weft_state::Scope;
 use weft_state::map::{Phase, Volume};
 use weft_state::model::Operation;
 
@@ -21,6 +22,13 @@ fn is_closed(map: &ClusterMap, volume: &Volume) -> bool {
 }
 
 impl Client {
+    /// Waits until the hosts that were detached from a volume cannot change it. An earlier call may have ended before that.
+    pub async fn confirm_detachments(&self, name: &str) -> Result<()> {
+        let map = self.map_with(name).await?;
+        self.wait_for_withdrawals(&map, |volume| volume.name == name)
+            .await
+    }
+
     /// Waits for the owners to confirm the withdrawals that `map` has for the `chosen` volumes.
     ///
     /// # Errors
@@ -45,7 +53,11 @@ impl Client {
         if pending.is_empty() {
             return Ok(());
         }
-        let (_, map) = self.wait_until(|map| unconfirmed(map).is_none()).await?;
+        let (_, map) = self
+            .wait_until(Some(&Scope::of(pending.iter().map(|(id, _)| *id))), |map| {
+                unconfirmed(map).is_none()
+            })
+            .await?;
         let Some(volume) = unconfirmed(&map) else {
             return Ok(());
         };

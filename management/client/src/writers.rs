@@ -10,7 +10,7 @@ use weft_message::message;
 use weft_proto::nqn::Nqn;
 use weft_state::hosts::{HostKind, MOUNT_PREFIX};
 use weft_state::map::Volume;
-use weft_state::{ClusterMap, Feature};
+use weft_state::{ClusterMap, Feature, Scope};
 
 use crate::owners::{Connections, Owners};
 use crate::volume::volume_named;
@@ -33,7 +33,7 @@ impl Client {
         if map.supports(Feature::OneWriter) || shared == Some(true) {
             return Ok(());
         }
-        let after = self.map().await?;
+        let after = self.map_of(&Scope::named(&volume.name).and_host(host)).await?;
         let mut others = volume_named(&after, &volume.name)?.clone();
         others.allowed_hosts.remove(host);
         if let Err(refusal) = after.check_writer(&others, host, shared) {
@@ -118,7 +118,7 @@ impl Client {
     /// # Errors
     /// `Refused` if one is connected or may be, or if the volume has a writer of another kind. Nothing has changed then.
     pub async fn take_over(&self, name: &str, plain: &Nqn) -> Result<Vec<Nqn>> {
-        let map = self.map().await?;
+        let map = self.map_with(name).await?;
         let volume = volume_named(&map, name)?;
         let others = Vec::from_iter(volume.other_writers(plain).cloned());
         if others.is_empty() {

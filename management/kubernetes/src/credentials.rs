@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use serde_json::json;
+use weft_client::values::CREDENTIAL_LIFETIME_SECONDS;
 use weft_client::{Client, CredentialInfo, RoleSpec, ScrapeAuthority, unix_now};
 use weft_security::{Credential, Identity, fingerprint};
-use weft_state::Feature;
-use weft_state::security::CREDENTIAL_LIFETIME_SECONDS;
 
 use crate::objects::{Metadata, Secret};
 use crate::operator::{Cluster, Release};
@@ -130,14 +129,14 @@ pub(crate) async fn keep_driver(
         return stored.renew(release, cluster).await;
     };
     let client = &cluster.client;
-    let pools = BTreeSet::from_iter(pools.iter().filter(|pool| cluster.map.pool_named(pool).is_some()));
+    let pools = BTreeSet::from_iter(pools.iter().filter(|pool| cluster.outline.pools.contains(*pool)));
     let registered = client.credentials().await?;
     let own = stored
         .as_ref()
         .and_then(|stored| registered.iter().find(|own| stored.is(own)));
     // A pool is never dropped: it may hold volumes of a StorageClass that was deleted.
     let granted = own.into_iter().flat_map(|own| &own.pools);
-    let granted = BTreeSet::from_iter(granted.filter(|pool| cluster.map.pool_named(pool).is_some()));
+    let granted = BTreeSet::from_iter(granted.filter(|pool| cluster.outline.pools.contains(*pool)));
     if let Some(stored) = &stored
         && own.is_some()
         && granted.is_superset(&pools)
@@ -165,7 +164,7 @@ pub(crate) async fn keep_driver(
 
 /// Keeps a Secret with a read-only token, the authority's certificate, and a scrape job that has both.
 pub(crate) async fn keep_scraper(release: &Release, cluster: &Cluster) -> anyhow::Result<()> {
-    if !cluster.map.supports(Feature::PrivateMetrics) {
+    if !cluster.outline.has_private_metrics {
         return Ok(());
     }
     let client = &cluster.client;
@@ -191,7 +190,7 @@ pub(crate) async fn keep_scraper(release: &Release, cluster: &Cluster) -> anyhow
     stored.renew(release, cluster).await?;
     let (authority, targets) = (
         client.authority_certificate().await?,
-        client.scrape_targets(&cluster.map).await?,
+        client.scrape_targets().await?,
     );
     let secret = release.api.require::<Secret>(&name).await?;
     let mut changes = BTreeMap::new();

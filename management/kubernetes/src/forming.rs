@@ -194,7 +194,7 @@ pub(crate) async fn finish(
 ) -> anyhow::Result<bool> {
     let api = &release.api;
     let name = release.name("cluster");
-    let id = cluster.map.cluster.as_ref().map(|own| own.id.to_string());
+    let id = Some(cluster.outline.id.to_string());
     let Some(record) = api.get::<ConfigMap>(&name).await? else {
         let record = json!({ "metadata": release.metadata(&name), "data": { CLUSTER_ID: id } });
         api.create::<ConfigMap>(record).await?;
@@ -230,7 +230,7 @@ impl Joiner {
             .retain(|_, (at, _)| at.elapsed() < JOIN_RETRY_INTERVAL);
         for (name, node) in &survey.nodes {
             let topic = format!("join.{name}");
-            let known = cluster.map.node_named(name);
+            let known = cluster.outline.nodes.get(name);
             if let Agent::Unknown(reason) = &node.agent
                 && known.is_none()
             {
@@ -239,8 +239,8 @@ impl Joiner {
             if node.agent != Agent::InNoCluster || node.is_terminating() {
                 continue;
             }
-            // Only a node with an incarnation has lost its data. An interrupted join leaves a node without an incarnation.
-            if known.is_some_and(|known| known.incarnation.is_some()) {
+            // Only a node that has served has lost its data. Another node's join was interrupted.
+            if known.is_some_and(|known| known.has_served) {
                 let text =
                     "the node has lost its data directory; restore agent.dataDirectory, or run `weft join`";
                 report.note(&topic, text);
@@ -265,7 +265,7 @@ impl Joiner {
 
 async fn join(cluster: &Cluster, address: &str) -> weft_client::Result<()> {
     // The joining agent keeps the addresses that it is given, so pass the addresses that the members advertise.
-    let members = cluster.map.nodes.values().map(|node| &node.control_address);
+    let members = cluster.outline.nodes.values().map(|node| &node.control_address);
     let members = members.filter(|member| *member != address);
     cluster.client.at(members)?.join(address, false).await.map(drop)
 }

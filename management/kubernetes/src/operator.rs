@@ -9,8 +9,8 @@ use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use serde_json::{Value, json};
 use weft_client::Client;
+use weft_client::Outline;
 use weft_security::{Bootstrap, BootstrapSecret, Identity};
-use weft_state::ClusterMap;
 
 use crate::api::Api;
 use crate::credentials::{self, Stored};
@@ -117,7 +117,7 @@ impl Report {
 /// A cluster that has replied to an administrator.
 pub(crate) struct Cluster {
     pub(crate) client: Client,
-    pub(crate) map: ClusterMap,
+    pub(crate) outline: Outline,
 }
 
 impl Cluster {
@@ -135,8 +135,8 @@ impl Cluster {
             "no agent is in a cluster, and the operator does not form one; the manual's page on Kubernetes says why"
         );
         let client = client.at(seeds)?;
-        let map = client.map().await?;
-        Ok(Self { client, map })
+        let outline = client.outline().await?;
+        Ok(Self { client, outline })
     }
 }
 
@@ -273,7 +273,7 @@ impl Operator {
         if !has_replaced {
             self.joiner.join(&cluster, &survey, report).await;
         }
-        let name = cluster.map.cluster.as_ref().map_or("", |own| &own.name);
+        let name = &cluster.outline.name;
         report.note("cluster", format!("{name} is managed by the operator"));
         Ok(cluster)
     }

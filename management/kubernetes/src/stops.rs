@@ -59,7 +59,7 @@ pub(crate) async fn take_turns(
         survey,
         guards,
         members: nodes
-            .filter(|(name, _)| cluster.map.node_named(name).is_some())
+            .filter(|(name, _)| cluster.outline.nodes.contains_key(*name))
             .collect(),
         reservation: None,
     };
@@ -89,7 +89,7 @@ struct Turns<'a> {
 impl<'a> Turns<'a> {
     /// Returns the holder's name. It differs by node, so that two operators cannot share a reservation.
     fn holder(&self, purpose: Purpose, node: &str) -> String {
-        let id = self.cluster.map.node_named(node).expect("a member").id;
+        let id = self.cluster.outline.nodes[node].id;
         match purpose {
             Purpose::Drain => format!("kubernetes-drain-{id}"),
             Purpose::Upgrade => format!("kubernetes-upgrade-{id}"),

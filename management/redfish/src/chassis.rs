@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
+use weft_client::values::{DriveState, NodeState};
 use weft_client::{DriveFlag, DriveInfo, DriveStatus};
-use weft_state::map::{DriveState, NodeState};
 
 use crate::Call;
 use crate::resource::{Reply, Result, collection, identifier, link, not_found, resource, status};

@@ -11,9 +11,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_api::Failure;
 use weft_api::request::decode_json;
-use weft_client::{Authentication, Client, HostSpec, parse, view};
+use weft_client::values::Network;
+use weft_client::{Authentication, Client, HostSpec, parse};
 use weft_proto::nqn::Nqn;
-use weft_state::hosts::Network;
 
 use crate::resource::{
     Link, Reply, Result, collection, identifier, link, links, member_id, not_found, resource, status,
@@ -63,9 +63,8 @@ impl Connection {
     }
 
     async fn describe(&self, client: &Client) -> Result<Value> {
-        let (map, (name, snapshot)) = (client.map().await?, volumes::split(&self.volume));
-        let volume = map.volume_named(name).ok_or_else(not_found)?;
-        let nodes = map.nodes.values().filter(|node| volume.is_presented_by(node));
+        let (name, snapshot) = volumes::split(&self.volume);
+        let nodes = client.presenting_nodes(name).await?;
         Ok(resource(
             "Connection",
             &self.path(),
@@ -78,7 +77,7 @@ impl Connection {
                 }],
                 "Links": {
                     "InitiatorEndpoints": [link(format!("{ENDPOINTS}/{}", host_id(&self.host)))],
-                    "TargetEndpoints": links(nodes.map(|node| node_endpoint_path(&node.name))),
+                    "TargetEndpoints": links(nodes.iter().map(|node| node_endpoint_path(node))),
                 },
             }),
         ))
@@ -171,8 +170,7 @@ async fn connections_of(client: &Client, host: &Nqn) -> Result<Vec<String>> {
 }
 
 async fn node_endpoint(client: &Client, name: &str) -> Result<Value> {
-    let map = client.map().await?;
-    let node = map.node_named(name).ok_or_else(not_found)?;
+    let node = client.outline().await?.nodes.remove(name).ok_or_else(not_found)?;
     let transport = node.nvme_address.parse().ok().map(|address: SocketAddr| {
         let family = if address.is_ipv4() {
             "IPv4Address"
@@ -186,7 +184,7 @@ async fn node_endpoint(client: &Client, name: &str) -> Result<Value> {
         &node_endpoint_path(name),
         name,
         json!({
-            "Status": chassis::node_status(view::node_is_up(node)),
+            "Status": chassis::node_status(node.is_up),
             "EndpointProtocol": "NVMeOverFabrics",
             "ConnectedEntities": [{ "EntityType": "StorageSubsystem", "EntityRole": "Target" }],
             "IPTransportDetails": Vec::from_iter(transport),

@@ -1,8 +1,8 @@
 //! The cluster as a storage subsystem, with its pools and controllers.
 
 use serde_json::{Value, json};
-use weft_client::{Client, view};
-use weft_state::health::HealthStatus;
+use weft_client::Client;
+use weft_client::values::HealthStatus;
 
 use crate::resource::{Reply, Result, collection, identifier, link, links, not_found, resource, status};
 use crate::{Call, ROOT, chassis, fabric, volumes};
@@ -29,11 +29,11 @@ pub(crate) async fn serve(call: &Call, method: &str, path: &[&str]) -> Result<Re
             volumes::create(call, Some(name)).await?
         }
         (_, ["Weft", "StoragePools", name, "AllocatedVolumes"]) => {
-            let (pool, map) = (client.pool(name).await?.info.id, client.map().await?);
+            client.pool(name).await?;
             collection(
                 "Volume",
                 &format!("{POOLS}/{name}/AllocatedVolumes"),
-                volumes::paths(&map, Some(pool)),
+                volumes::paths(client, Some(name)).await?,
             )
         }
         (_, ["Weft", "Controllers"]) => {
@@ -50,8 +50,7 @@ pub(crate) async fn serve(call: &Call, method: &str, path: &[&str]) -> Result<Re
 }
 
 async fn storage(client: &Client) -> Result<Value> {
-    let (map, drives) = (client.map().await?, client.drives().await?);
-    let cluster = map.cluster.as_ref().ok_or_else(not_found)?;
+    let (cluster, drives) = (client.outline().await?, client.drives().await?);
     let health = match client.health().await.status {
         HealthStatus::Ok => "OK",
         HealthStatus::Warning => "Warning",
@@ -102,14 +101,13 @@ async fn pool(client: &Client, name: &str) -> Result<Value> {
 }
 
 async fn controller(client: &Client, name: &str) -> Result<Value> {
-    let map = client.map().await?;
-    let node = map.node_named(name).ok_or_else(not_found)?;
+    let node = client.outline().await?.nodes.remove(name).ok_or_else(not_found)?;
     Ok(resource(
         "StorageController",
         &format!("{CONTROLLERS}/{name}"),
         name,
         json!({
-            "Status": chassis::node_status(view::node_is_up(node)),
+            "Status": chassis::node_status(node.is_up),
             "Model": "Weft agent",
             "SupportedControllerProtocols": ["NVMeOverFabrics"],
             "NVMeControllerProperties": { "ControllerType": "IO" },

@@ -4,13 +4,11 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_api::Failure;
 use weft_api::request::decode_json;
+use weft_client::values::VolumeHealth;
 use weft_client::{Client, VolumeChange, VolumeDetails, VolumeSpec, VolumeState, parse, validate};
 use weft_proto::compression::Compression;
-use weft_proto::id::{DriveUuid, PoolId};
+use weft_proto::id::DriveUuid;
 use weft_proto::units::MIB;
-use weft_state::ClusterMap;
-use weft_state::model::Operation;
-use weft_state::redundancy::VolumeHealth;
 
 use crate::Call;
 use crate::resource::{
@@ -28,29 +26,28 @@ pub(crate) fn split(id: &str) -> (&str, Option<&str>) {
 }
 
 /// Returns the paths of the volumes and snapshots of a pool, or for `None` of all.
-pub(crate) fn paths(map: &ClusterMap, pool: Option<PoolId>) -> Vec<String> {
+pub(crate) async fn paths(client: &Client, pool: Option<&str>) -> Result<Vec<String>> {
     let mut paths = Vec::new();
-    for volume in map
-        .volumes_for(Operation::List)
-        .filter(|volume| pool.is_none_or(|pool| pool == volume.pool))
-    {
-        paths.push(format!("{VOLUMES}/{}", volume.name));
-        paths.extend(
-            volume
-                .services
-                .snapshots
-                .values()
-                .map(|snapshot| format!("{VOLUMES}/{}~{}", volume.name, snapshot.name)),
-        );
+    for volume in client.records(None).await? {
+        if volume.is_listed && pool.is_none_or(|pool| pool == volume.pool) {
+            let path = format!("{VOLUMES}/{}", volume.name);
+            paths.push(path.clone());
+            paths.extend(
+                volume
+                    .snapshots
+                    .iter()
+                    .map(|snapshot| format!("{path}~{}", snapshot.name)),
+            );
+        }
     }
-    paths
+    Ok(paths)
 }
 
 pub(crate) async fn serve(call: &Call, method: &str, path: &[&str]) -> Result<Reply> {
     let client = &call.caller.client;
     match (method, path) {
         ("POST", []) => create(call, None).await,
-        (_, []) => Ok(collection("Volume", VOLUMES, paths(&client.map().await?, None))),
+        (_, []) => Ok(collection("Volume", VOLUMES, paths(client, None).await?)),
         ("PATCH", [id]) => change(call, id).await,
         ("DELETE", [id]) => {
             match split(id) {
@@ -72,7 +69,8 @@ async fn describe(client: &Client, id: &str) -> Result<Value> {
 async fn describe_details(client: &Client, id: &str, details: &VolumeDetails) -> Result<Value> {
     let (name, snapshot) = split(id);
     let path = format!("{VOLUMES}/{id}");
-    let (info, snapshots) = (&details.info, &details.volume.services.snapshots);
+    let info = &details.info;
+    let snapshots = client.record(name).await?.ok_or_else(not_found)?.snapshots;
     let state = match info.state {
         VolumeState::Serving => "Enabled",
         VolumeState::Unowned | VolumeState::Recovering => "Starting",
@@ -93,19 +91,18 @@ async fn describe_details(client: &Client, id: &str, details: &VolumeDetails) ->
         "Links": { "ProvidingStoragePool": link(format!("{POOLS}/{}", info.pool)) },
     });
     if let Some(snapshot) = snapshot {
-        let (_, found) = details
-            .volume
-            .services
-            .snapshot_named(snapshot)
+        let found = snapshots
+            .iter()
+            .find(|found| found.name == snapshot)
             .ok_or_else(not_found)?;
-        let cluster = client.map().await?.cluster.ok_or_else(not_found)?.id;
+        let subnqn = found.subnqn.as_ref().ok_or_else(not_found)?;
         let taken =
             std::time::UNIX_EPOCH + std::time::Duration::from_secs(found.created_at.min(u32::MAX.into()));
         fields["CapacityBytes"] = found.size_bytes.into();
         fields["AccessCapabilities"] = json!(["Read"]);
         fields["Identifiers"] = json!([
             identifier("UUID", DriveUuid(found.uuid)),
-            identifier("NQN", found.subnqn(cluster))
+            identifier("NQN", subnqn)
         ]);
         fields["ReplicaInfo"] = json!({
             "ReplicaType": "Snapshot",
@@ -122,7 +119,7 @@ async fn describe_details(client: &Client, id: &str, details: &VolumeDetails) ->
     fields["Identifiers"] = json!([identifier("UUID", &info.uuid), identifier("NQN", &info.subnqn)]);
     fields["ReplicaTargets"] = links(
         snapshots
-            .values()
+            .iter()
             .map(|snapshot| format!("{path}~{}", snapshot.name)),
     )
     .into();

@@ -10,6 +10,7 @@ mod scheduled;
 use schemars::JsonSchema;
 use serde::Serialize;
 use weft_backup::{Entry, Location, Pruned, Repository, Verified};
+use weft_client::Client;
 use weft_client::{Error, ErrorKind, Reference, Result};
 use weft_encryption::ClusterKey;
 use weft_message::message;
@@ -65,10 +66,10 @@ impl Expected {
 
     /// Returns what a manual backup expects of the configured repository `name`. Without a schedule the cluster does not
     /// know its ID, so it may be any repository whose snapshots the volumes keep.
-    #[must_use]
-    pub fn of_configured(map: &ClusterMap, name: &str, may_be_new: bool) -> Self {
+    pub async fn of_configured(client: &Client, name: &str, source: &str, may_be_new: bool) -> Result<Self> {
+        let map = client.map_with(source).await?;
         if let Some(id) = map.repositories.get(name).and_then(|status| status.id.clone()) {
-            return Self::Id(id);
+            return Ok(Self::Id(id));
         }
         let known = Vec::from_iter(map.repositories.values().flat_map(|status| &status.id));
         let is_of_unknown = |snapshot: &Snapshot| {
@@ -77,11 +78,10 @@ impl Expected {
                     .iter()
                     .all(|id| !snapshot.name.starts_with(&format!("backup-{id}-")))
         };
-        if !may_be_new && map.snapshots().any(|(.., snapshot)| is_of_unknown(snapshot)) {
-            Self::Existing
-        } else {
-            Self::Nothing
-        }
+        let has_unknown = |map: &ClusterMap| map.snapshots().any(|(.., snapshot)| is_of_unknown(snapshot));
+        // Only the first backup of a volume needs to look at the other volumes.
+        let exists = !may_be_new && (has_unknown(&map) || has_unknown(&client.map().await?));
+        Ok(if exists { Self::Existing } else { Self::Nothing })
     }
 }
 
@@ -162,7 +162,7 @@ impl Backups {
         };
         match Repository::open(location, keys).await {
             Ok(repository) if id.is_none_or(|id| repository.short_id() == *id) => Ok(repository),
-            Ok(_) | Err(weft_backup::Error::NotFound(_)) => Err(Error::refused(format!(
+            Ok(_) | Err(weft_backup::Error::NotFound(_)) => Err(Error::refused(message!(
                 "{location} does not have the earlier backups; mount its disk, or {remedy}"
             ))),
             Err(error) => Err(of_repository(error)),

@@ -27,7 +27,7 @@ impl Export {
     /// Prepares the export of `VOLUME` or `VOLUME@SNAPSHOT`, and changes nothing.
     pub async fn new(client: &Client, name: &str) -> Result<Self> {
         let source = Reference::parse(name)?;
-        let map = client.map().await?;
+        let map = client.map_with(name).await?;
         let (volume, snapshot) = source.resolve(&map)?;
         Ok(Self {
             snapshot,

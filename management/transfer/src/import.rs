@@ -46,7 +46,7 @@ pub struct Import<'a> {
 
 pub(crate) async fn check_name(client: &Client, name: &str) -> Result<()> {
     validate::name("volume name", name)?;
-    if client.map().await?.volume_named(name).is_some() {
+    if client.map_with(name).await?.volume_named(name).is_some() {
         return Err(Error::refused(format!(
             "volume {name} exists; an import creates a new volume, so choose another name"
         )));

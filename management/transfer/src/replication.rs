@@ -6,7 +6,7 @@ mod copy;
 mod cycle;
 mod window;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -94,6 +94,15 @@ struct Runner {
     node: NodeId,
     groups: BTreeMap<String, Tracked>,
     attempts: JoinSet<Ending>,
+    /// The attempts that were due in the last map, and have found no room yet.
+    waiting: VecDeque<Waiting>,
+}
+
+struct Waiting {
+    group: String,
+    request: u64,
+    is_first_copy: bool,
+    attempt: Attempt,
 }
 
 /// Runs the replications from `peer` as the node `node`, until it is dropped. It spawns local tasks.
@@ -113,6 +122,7 @@ pub async fn run_replications(
         node,
         groups: BTreeMap::new(),
         attempts: JoinSet::new(),
+        waiting: VecDeque::new(),
     };
     loop {
         let started = Instant::now();
@@ -121,12 +131,20 @@ pub async fn run_replications(
             Ok(()) => pause = (POLL_FACTOR * started.elapsed()).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX),
             Err(error) => tracing::debug!(peer, %error, "no cycle was started; retrying"),
         }
-        tokio::select! {
-            Some(ended) = runner.attempts.join_next_with_id() => {
-                let (id, ending) = ended.unwrap_or_else(|error| (error.id(), Ending::Failed));
-                runner.end(id, ending);
+        // Reading the map of all volumes after each attempt would make a round's cost grow with its square.
+        let mut pause = std::pin::pin!(tokio::time::sleep(pause));
+        loop {
+            tokio::select! {
+                Some(ended) = runner.attempts.join_next_with_id() => {
+                    let (id, ending) = ended.unwrap_or_else(|error| (error.id(), Ending::Failed));
+                    runner.end(id, ending);
+                }
+                () = &mut pause => break,
             }
-            () = tokio::time::sleep(pause) => {}
+            if runner.waiting.is_empty() {
+                break;
+            }
+            runner.start_waiting();
         }
     }
 }
@@ -189,24 +207,35 @@ impl Runner {
         self.track(&groups);
         // The group that has waited longest goes first.
         groups.sort_by_key(|group| self.groups[group.name()].last.map(|(at, _)| at));
-        for group in &groups {
+        groups.retain(|group| self.groups[group.name()].is_due(group, now));
+        let due = groups.iter().map(|group| Waiting {
+            group: group.name().to_owned(),
+            request: group.requested(),
+            is_first_copy: !group.is_primary() && group.recovery_point().is_none(),
+            attempt: Attempt::new(Rc::clone(&link), group),
+        });
+        self.waiting = due.collect();
+        self.start_waiting();
+        Ok(())
+    }
+
+    fn start_waiting(&mut self) {
+        loop {
             let running = self
                 .groups
                 .values()
                 .filter_map(|tracked| tracked.running.as_ref());
             let first_copies = running.clone().filter(|(_, is_first)| *is_first).count();
-            let is_first = !group.is_primary() && group.recovery_point().is_none();
-            let has_room = running.count() < ATTEMPTS_MAX && (!is_first || first_copies < FIRST_COPIES_MAX);
-            if let Some(tracked) = self
-                .groups
-                .get_mut(group.name())
-                .filter(|tracked| has_room && tracked.is_due(group, now))
-            {
-                let attempt = Attempt::new(Rc::clone(&link), group);
-                tracked.attempted_request = group.requested();
-                tracked.running = Some((self.attempts.spawn_local(attempt.run()), is_first));
+            let fits = |next: &Waiting| !next.is_first_copy || first_copies < FIRST_COPIES_MAX;
+            let has_room = running.count() < ATTEMPTS_MAX;
+            let next = self.waiting.iter().position(fits).filter(|_| has_room);
+            let Some(next) = next.and_then(|index| self.waiting.remove(index)) else {
+                return;
+            };
+            if let Some(tracked) = self.groups.get_mut(&next.group) {
+                tracked.attempted_request = next.request;
+                tracked.running = Some((self.attempts.spawn_local(next.attempt.run()), next.is_first_copy));
             }
         }
-        Ok(())
     }
 }

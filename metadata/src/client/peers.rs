@@ -82,6 +82,16 @@ impl Peers {
             || !self.addresses.iter().any(|known| self.voters.contains(known))
     }
 
+    /// Returns the first few addresses besides `asked`, unless the client has learnt the cluster's nodes or a leader.
+    pub(super) fn untried_besides(&self, asked: &str) -> Vec<String> {
+        let is_untried = self.version.is_none() && self.leader.is_none();
+        let others = self
+            .addresses
+            .iter()
+            .filter(|address| is_untried && *address != asked);
+        others.take(SMALL_CLUSTER).cloned().collect()
+    }
+
     /// Returns how many addresses a search asks in turn.
     pub(super) fn candidates(&self) -> usize {
         if self.asks_all() {

@@ -1,15 +1,22 @@
-//! Adds control addresses to a client that already belongs to a cluster.
+//! The addresses that a client begins with: adding more, and getting past one that is silent.
 
-use futures_util::FutureExt as _;
+use std::time::Duration;
+
 use futures_util::future::{BoxFuture, join_all};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::Instant;
 use tonic::service::interceptor::InterceptedService;
 use weft_proto::grpc::metadata as grpc;
+use weft_state::Scope;
 
-use super::{ClientError, MESSAGE_BYTES_MAX, MetadataClient, PAUSE, Stub, connect, reason};
+use super::{ClientError, MetadataClient, PAUSE, connect, query_request, reason, stub};
 use crate::belonging::{self, For};
-use crate::envelope::{self, Kind};
-use crate::wire::Query;
+use crate::wire::{Query, QueryOption};
+
+/// How long a client's first request waits before the other addresses are asked too. Guessed: several times a TLS handshake
+/// and a reply on a local network.
+const FIRST_REPLY_WAIT: Duration = Duration::from_millis(100);
 
 impl MetadataClient {
     /// Learns those of `seeds` at which a node of this client's cluster replies. It needs no leader.
@@ -25,7 +32,7 @@ impl MetadataClient {
                 let replies = join_all(seeds.iter().map(|seed| self.probe(seed))).await;
                 for (seed, reply) in seeds.iter().zip(replies) {
                     match reply {
-                        Ok(()) => found.push(seed),
+                        Ok(_) => found.push(seed),
                         Err(status) => {
                             last = format!("{seed} {}", reason(&status));
                             if status.code() == belonging::REFUSED {
@@ -55,24 +62,41 @@ impl MetadataClient {
         }
     }
 
+    /// Completes if the client's first request has waited at `address` for a moment, and another address leads to a leader
+    /// elsewhere. Later requests know the leader, or search for one after a timeout.
+    pub(super) async fn another_replies_first(&self, address: &str) {
+        let others = self.lock().untried_besides(address);
+        if !others.is_empty() {
+            tokio::time::sleep(FIRST_REPLY_WAIT).await;
+        }
+        let probes = others
+            .iter()
+            .map(|other| async move { (other, self.probe(other).await) });
+        let mut probes = FuturesUnordered::from_iter(probes);
+        while let Some((other, reply)) = probes.next().await {
+            match reply.ok().and_then(|reply| reply.result) {
+                Some(grpc::query_reply::Result::Answer(_)) => return self.leads(other),
+                Some(grpc::query_reply::Result::Redirect(to)) if !to.leader_address.is_empty() => {
+                    if to.leader_address == address {
+                        break;
+                    }
+                    self.redirected(other, to);
+                    return;
+                }
+                Some(grpc::query_reply::Result::Redirect(_)) | None => {}
+            }
+        }
+        std::future::pending().await
+    }
+
     /// Succeeds if a node of this cluster is at `address`. Every release replies to a query, if only with a redirect.
-    async fn probe(&self, address: &str) -> Result<(), tonic::Status> {
+    async fn probe(&self, address: &str) -> Result<grpc::QueryReply, tonic::Status> {
         let channel = connect(address, &self.identity)
             .ok_or_else(|| tonic::Status::invalid_argument("not an address"))?;
-        let cluster = For(self.lock().cluster);
-        let mut stub =
-            Stub::new(InterceptedService::new(channel, cluster)).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let query = envelope::seal(Kind::QUERY, &Query::Map);
-        match tokio::time::timeout(
-            self.attempt,
-            stub.query(grpc::QueryRequest {
-                query,
-                ..Default::default()
-            }),
-        )
-        .await
-        {
-            Ok(reply) => reply.map(drop),
+        let mut stub = stub(InterceptedService::new(channel, For(self.lock().cluster)));
+        let request = query_request(Query::Map, QueryOption::Scoped(&Scope::default()));
+        match tokio::time::timeout(self.attempt, stub.query(request)).await {
+            Ok(reply) => reply.map(tonic::Response::into_inner),
             Err(_) => Err(tonic::Status::deadline_exceeded("timed out")),
         }
     }

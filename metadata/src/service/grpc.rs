@@ -20,7 +20,7 @@ use weft_state::events::Observation;
 use weft_state::map::node_of;
 use weft_state::report::AgentReport;
 use weft_state::voters::SYNC_MAX;
-use weft_state::{ClusterState, Command, Level, Refusal, Reply, propose};
+use weft_state::{ClusterState, Command, Level, Refusal, Reply, Scope, propose};
 
 use super::addresses::Addresses;
 use super::driver::Event;
@@ -345,11 +345,6 @@ impl ClientService {
         })
     }
 
-    fn answer(&self, query: Query) -> Answer {
-        self.shared
-            .read(|state| query.answer(state, || self.status(state), || self.monitor.assess_state(state)))
-    }
-
     fn status(&self, state: &ClusterState) -> Status {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
@@ -460,6 +455,10 @@ impl grpc::metadata_server::Metadata for ClientService {
         let request = request.into_inner();
         let query: Query = envelope::open(Kind::QUERY, &request.query)
             .map_err(|error| GrpcStatus::invalid_argument(error.to_string()))?;
+        let scope = (!request.scope.is_empty()).then(|| envelope::open::<Scope>(Kind::QUERY, &request.scope));
+        let scope = scope
+            .transpose()
+            .map_err(|error| GrpcStatus::invalid_argument(error.to_string()))?;
         if query == Query::Health {
             tokio::join!(self.wait_for_reports(), self.monitor.probe_voters(SYNC_MAX));
         } else if request.probes_voters {
@@ -471,12 +470,21 @@ impl grpc::metadata_server::Metadata for ClientService {
                     .shared
                     .read(|state| rights::check_query(state, &origin.access, query));
                 checked.map_err(|denial| origin.refuse(&denial))?;
-                let answer = match query {
-                    Query::Map if request.without_volumes => {
-                        Answer::Map(Box::new(self.shared.read(|state| state.map.without_volumes())))
+                let answer = self.shared.read(|state| match (query, &scope) {
+                    (Query::Map, Some(scope)) => {
+                        let is_visible = |volume: &_| rights::sees(&origin.access, volume);
+                        Answer::Map(Box::new(state.excerpt(scope, is_visible)))
                     }
-                    query => self.answer(query),
-                };
+                    (Query::Map, None) if request.without_volumes => {
+                        Answer::Map(Box::new(state.map.without_volumes()))
+                    }
+                    (Query::Health, Some(scope)) => {
+                        Answer::Health(Box::new(self.monitor.assess_scope(state, scope)))
+                    }
+                    (query, _) => {
+                        query.answer(state, || self.status(state), || self.monitor.assess_state(state))
+                    }
+                });
                 let answer = self
                     .shared
                     .read(|state| rights::redact(state, &origin.access, query, answer));

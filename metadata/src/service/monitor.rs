@@ -7,8 +7,8 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics};
 use tokio::time::Instant;
 use weft_security::unix_now;
-use weft_state::ClusterState;
-use weft_state::health::{ClusterHealth, assess};
+use weft_state::health::{ClusterHealth, assess, assess_scope};
+use weft_state::{ClusterState, Scope};
 
 use super::RaftGroup;
 use super::reports::ReportStore;
@@ -60,6 +60,12 @@ impl Monitor {
     pub(super) fn assess_state(&self, state: &ClusterState) -> ClusterHealth {
         let reports = self.reports.current(Instant::now(), &state.map);
         assess(state, &reports, &self.raft_view(&state.map), unix_now())
+    }
+
+    /// Like [`Self::assess_state`], for the volumes of `scope`.
+    pub(super) fn assess_scope(&self, state: &ClusterState, scope: &Scope) -> ClusterHealth {
+        let reports = |ids: Option<&_>| self.reports.current_about(Instant::now(), &state.map, ids);
+        assess_scope(state, scope, reports, &self.raft_view(&state.map), unix_now())
     }
 }
 

@@ -1,17 +1,17 @@
 //! The agents' reports, which the leader keeps in memory: one for each node, from its live incarnation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::time::Instant;
-use weft_proto::id::NodeId;
+use weft_proto::id::{NodeId, VolumeId};
 use weft_state::ClusterMap;
 use weft_state::map::Node;
 use weft_state::report::{AgentReport, AgentStatus, REPORT_LIFETIME, Reports, collect_host_commands};
 
-/// Largest encoded report. A volume takes some 400 bytes, so this is enough for 10,000 volumes on one node.
-pub(super) const REPORT_BYTES_MAX: usize = 4 << 20;
+/// Largest encoded report. A volume takes some 400 bytes, so this is enough if one node owns all volumes of a cluster.
+pub(super) const REPORT_BYTES_MAX: usize = 512 * weft_state::map::VOLUMES_MAX;
 
 /// What this leader has heard from the agents.
 #[derive(Debug, Default)]
@@ -33,11 +33,22 @@ impl ReportStore {
     /// Returns the fresh reports of live incarnations, and discards all others. A report on a volume counts only for
     /// the volume's current owner and epoch.
     pub(super) fn current(&self, now: Instant, map: &ClusterMap) -> Reports {
+        self.current_about(now, map, None)
+    }
+
+    /// Like [`Self::current`], with only what the reports say about the volumes `ids`, if any are given.
+    pub(super) fn current_about(
+        &self,
+        now: Instant,
+        map: &ClusterMap,
+        ids: Option<&BTreeSet<VolumeId>>,
+    ) -> Reports {
         let mut reports = self.lock();
         reports.retain(|_, (at, report)| {
             now.saturating_duration_since(*at) <= REPORT_LIFETIME && map.is_live(report.incarnation)
         });
-        for (_, report) in reports.values_mut() {
+        let current = reports.iter().map(|(node, (at, report))| {
+            let mut report = ids.map_or_else(|| report.clone(), |ids| report.restricted_to(ids));
             report.volumes.retain(|id, reported| {
                 let owner = map.volumes.get(id).and_then(|volume| volume.phase.owner());
                 owner.is_some_and(|owner| {
@@ -45,16 +56,11 @@ impl ReportStore {
                         && reported.epoch.is_none_or(|epoch| epoch == owner.epoch)
                 })
             });
-        }
-        let mut current = reports
-            .iter()
-            .map(|(node, (at, report))| {
-                let mut report = report.clone();
-                let age = now.saturating_duration_since(*at).as_secs();
-                report.agent.clock = report.agent.clock.map(|clock| clock.saturating_add(age));
-                (*node, report)
-            })
-            .collect();
+            let age = now.saturating_duration_since(*at).as_secs();
+            report.agent.clock = report.agent.clock.map(|clock| clock.saturating_add(age));
+            (*node, report)
+        });
+        let mut current = current.collect();
         collect_host_commands(&mut current);
         current
     }

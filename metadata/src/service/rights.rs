@@ -120,6 +120,15 @@ pub(super) fn check_query(state: &ClusterState, access: &Access, query: Query) -
     access.require(may, what)
 }
 
+/// Whether [`redact`] leaves `volume` in the caller's map.
+pub(super) fn sees(access: &Access, volume: &weft_state::map::Volume) -> bool {
+    match (access.replicated(), access.role()) {
+        (Some(granted), _) => granted.contains(&volume.id),
+        (None, Some(Role::VolumeOperator(pools))) => pools.contains(&volume.pool),
+        (None, _) => true,
+    }
+}
+
 /// Removes from the answer to `query` what the holder of a credential may not see.
 pub(super) fn redact(state: &ClusterState, access: &Access, query: Query, answer: Answer) -> Answer {
     let Some(role) = access.role() else { return answer };

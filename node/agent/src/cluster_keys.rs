@@ -30,8 +30,8 @@ const COMMAND_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) struct ClusterKeys {
     config: EncryptionConfig,
     known: Mutex<Known>,
-    /// Held during a load, so that only one command runs.
-    loading: Mutex<()>,
+    /// Held during a load, so that only one command runs. It has the start and the result of the last load.
+    loading: Mutex<Option<(Instant, Result<Vec<String>, String>)>>,
 }
 
 #[derive(Default)]
@@ -132,7 +132,20 @@ impl ClusterKeys {
     /// # Errors
     /// There is no source, or it cannot be read. The keys of a file count even if the command fails.
     pub(crate) fn load(&self) -> anyhow::Result<Vec<String>> {
-        let _one_at_a_time = self.loading.lock().unwrap_or_else(PoisonError::into_inner);
+        let asked_at = Instant::now();
+        let mut last = self.loading.lock().unwrap_or_else(PoisonError::into_inner);
+        // All callers that have waited for one load share the next, so a queue of them delays none.
+        let (_, loaded) = match last.take().filter(|(started_at, _)| *started_at > asked_at) {
+            Some(shared) => last.insert(shared),
+            None => last.insert((
+                Instant::now(),
+                self.read_sources().map_err(|error| format!("{error:#}")),
+            )),
+        };
+        loaded.clone().map_err(anyhow::Error::msg)
+    }
+
+    fn read_sources(&self) -> anyhow::Result<Vec<String>> {
         let EncryptionConfig {
             key_file,
             key_command,

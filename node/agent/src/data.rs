@@ -370,11 +370,17 @@ impl DataPlane {
         let _ = map.wait_for(|map| map.drives.contains_key(&drive)).await;
     }
 
-    /// Returns the live state as JSON.
-    pub(crate) async fn inspect(&self) -> serde_json::Value {
+    /// Returns `parts` of the live state as JSON.
+    pub(crate) async fn inspect(&self, parts: &weft_proto::grpc::admin::StateParts) -> serde_json::Value {
         let mut all = [serde_json::Map::new(), serde_json::Map::new()];
-        let others = self.threads.all.ask_others(Shard::inspect).await;
-        for shown in others.into_iter().chain([self.threads.first.inspect()]) {
+        let ids = parts.volume_ids.iter().copied().map(weft_proto::id::VolumeId);
+        let wanted = (!parts.all_volumes).then(|| ids.collect());
+        let first = self.threads.first.inspect(wanted.as_ref());
+        let others = self
+            .threads
+            .all
+            .ask_others(move |shard| shard.inspect(wanted.as_ref()));
+        for shown in others.await.into_iter().chain([first]) {
             for (all, mut part) in all.iter_mut().zip(shown) {
                 all.extend(part.as_object_mut().map(std::mem::take).unwrap_or_default());
             }
@@ -383,10 +389,10 @@ impl DataPlane {
         serde_json::json!({
             "incarnation": self.threads.fabric().identity().incarnation.to_string(),
             "data_threads": self.threads.all.count(),
-            "drives": self.threads.fabric().inspect(),
+            "drives": parts.drives.then(|| self.threads.fabric().inspect()),
             "volumes": volumes,
-            "fabric": self.network.inspect(),
-            "guests": self.guests.inspect(),
+            "fabric": parts.drives.then(|| self.network.inspect()),
+            "guests": parts.guests.then(|| self.guests.inspect()),
             "connected_hosts": connected_hosts,
         })
     }

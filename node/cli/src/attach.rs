@@ -13,6 +13,7 @@ use weft_message::shell_word;
 use weft_proto::fabrics::TransportType;
 use weft_proto::nqn;
 use weft_proto::tcp::Digests;
+use weft_state::Scope;
 use weft_state::hosts::Network;
 use weft_state::secrets::Holder;
 
@@ -242,7 +243,7 @@ impl Session {
         if is_as_wanted {
             return Ok(());
         }
-        let map = self.client.map().await?;
+        let map = self.client.map_of(&Scope::default().and_host(host)).await?;
         let warning = match wanted {
             Authentication::From(_) if map.security.is_open() => {
                 "--from has no effect in an open cluster; run `weft security enable`".to_owned()

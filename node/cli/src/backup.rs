@@ -229,7 +229,7 @@ impl Session {
                     ..place.backups()?
                 };
                 if !new_repository {
-                    let map = client.map().await?;
+                    let map = client.map_with(&source).await?;
                     let (volume, _) = Reference::parse(&source)?.resolve(&map)?;
                     backups.expected = weft_transfer::backup::Expected::of_location(&map, volume);
                 }

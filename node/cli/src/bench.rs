@@ -105,7 +105,12 @@ impl Session {
         let mut host = plain
             .with_key(&rand::random::<[u8; 32]>(), "")
             .map_err(anyhow::Error::from)?;
-        if !self.client.map().await?.supports(weft_state::Feature::HostProofs) {
+        if !self
+            .client
+            .map_without_volumes()
+            .await?
+            .supports(weft_state::Feature::HostProofs)
+        {
             host = parse::nqn(&format!("{plain}:{:032x}", rand::random::<u128>()))
                 .map_err(anyhow::Error::msg)?;
         }

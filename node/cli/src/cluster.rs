@@ -75,7 +75,10 @@ impl Session {
             joined.push(member);
         }
         agents.into_iter().for_each(bootstrap::forget);
-        let is_open = client.map().await.map_or(is_open, |map| map.security.is_open());
+        let is_open = client
+            .map_without_volumes()
+            .await
+            .map_or(is_open, |map| map.security.is_open());
         if credential.is_some() {
             super::credential::remember_addresses(&CredentialStore::open(None)?, &client).await;
         }
@@ -112,7 +115,7 @@ impl Session {
     /// with that change.
     async fn open_up(&self, client: Client, agents: &[&str]) -> Result<Client> {
         let client = client.with_identity(Identity::default());
-        let nodes = client.map().await?.nodes.into_values();
+        let nodes = client.map_without_volumes().await?.nodes.into_values();
         let given = agents.iter().map(|&agent| agent.to_owned());
         let addresses = nodes.map(|node| node.control_address).chain(given);
         self.credentials.forget_addresses(&addresses.collect())?;
@@ -140,7 +143,7 @@ impl Session {
         // A join token does not allow reading the map.
         if !joined.already_member
             && token_file.is_none()
-            && let Ok(map) = self.client.map().await
+            && let Ok(map) = self.client.map_without_volumes().await
         {
             warn_of_former_drives(&map, joined.node);
         }
@@ -183,7 +186,7 @@ fn warn_of_former_drives(map: &ClusterMap, node: NodeId) {
 
 /// Has `other` join the client's cluster. It is told the nodes' own addresses, since the client's may be a loopback one.
 async fn join_at_own_address(client: &Client, other: &str, force: bool) -> weft_client::Result<Membership> {
-    let nodes = client.map().await?.nodes;
+    let nodes = client.map_without_volumes().await?.nodes;
     client
         .at(nodes.values().map(|node| &node.control_address))?
         .join(other, force)

@@ -290,7 +290,7 @@ fn details_text(details: &DriveDetails) -> String {
                 super::output::or_dash(drive.array.as_ref().map(|array| &array.target)),
             ],
             vec!["drive writes per day".into(), writes_per_day(&details.info)],
-            vec!["registered".into(), details.registered_nodes.join(", ")],
+            vec!["registered".into(), details.info.registered_nodes.join(", ")],
         ],
     )
 }

@@ -70,8 +70,8 @@ impl Session {
 
     async fn print_scrape_job(&self, name: &str, lifetime: Duration, ca_file: &Path) -> Result<()> {
         let client = &self.client;
-        let map = client.map().await?;
-        let targets = client.scrape_targets(&map).await?;
+        let map = client.map_without_volumes().await?;
+        let targets = client.scrape_targets().await?;
         let mut credential = None;
         if !map.security.is_open() {
             weft_client::validate::name("credential name", name)?;

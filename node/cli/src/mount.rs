@@ -26,6 +26,7 @@ use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
 use weft_proto::tcp::Digests;
 use weft_state::ClusterMap;
+use weft_state::Scope;
 use weft_state::secrets::Kind;
 
 pub(crate) use self::helper::MountHelperCommand;
@@ -300,7 +301,7 @@ impl Session {
             .transport(local)
             .or(saved.as_ref().map(|saved| saved.target.transport));
         let transport = args.transport.or(former).unwrap_or_default();
-        let map = self.client.map().await?;
+        let map = self.client.map_of(&Scope::of_subsystem(&info.subnqn)).await?;
         if identity::name_in_use(&host, local, &plain)
             .is_some_and(|own| !is_allowed(&map, &info.subnqn, &own))
         {
@@ -321,7 +322,7 @@ impl Session {
         let is_connected = host.device(local).is_some();
         if !is_connected {
             self.client.check_no_namesake(&map, &info.subnqn, &plain).await?;
-            self.client.check_served(&map, &info.subnqn).await?;
+            self.client.check_served(&info.subnqn).await?;
         }
         let attached = self.client.attach_host(name, spec.clone()).await?;
         if !is_connected {

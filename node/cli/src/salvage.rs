@@ -40,7 +40,7 @@ impl Session {
         ));
         let preview = self.await_salvage(&pending, "the dry run").await?;
         let is_store = client
-            .map()
+            .map_with(name)
             .await?
             .volume_named(name)
             .is_some_and(Volume::is_store);

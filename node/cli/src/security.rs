@@ -104,7 +104,9 @@ impl Session {
                 "weft: warning: security was enabled before, so no credential is created; see `weft credential create`"
             );
         }
-        while client.map().await?.security.phase < Phase::Required && started.elapsed() < timeout {
+        while client.map_without_volumes().await?.security.phase < Phase::Required
+            && started.elapsed() < timeout
+        {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         let status = client.security_status().await?;

@@ -79,7 +79,7 @@ impl Session {
 
     /// Warns if `volume` has got a schedule that does not run yet.
     pub(super) async fn warn_of_idle_schedule(&self, volume: &str) -> Result<()> {
-        let map = self.client.map().await?;
+        let map = self.client.map_with(volume).await?;
         let checked = map
             .volume_named(volume)
             .map(|volume| volume.check_allows(Operation::Schedule));

@@ -27,8 +27,9 @@ pub(crate) struct WaitArgs {
     pub(crate) timeout: Option<Duration>,
 }
 
-/// Interval between two polls.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval between two polls is an eighth of the time so far, within these. So short work ends a wait at once.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// Interval between two lines of progress where there is no terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(2);
 /// The rate is the average over this time. Guessed: several reports of each agent.
@@ -134,7 +135,8 @@ impl Wait {
             () = tokio::time::sleep(left.unwrap_or(Duration::MAX)) => return Err(self.timed_out()),
             result = attempt => result,
         };
-        self.next_poll = Instant::now() + POLL_INTERVAL;
+        self.next_poll =
+            Instant::now() + (self.started.elapsed() / 8).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
         Ok(result?)
     }
 

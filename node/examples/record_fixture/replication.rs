@@ -40,7 +40,10 @@ pub(crate) async fn replicate(agents: &Agents, primary: &str) -> anyhow::Result<
             map.replication_group(name)
                 .is_some_and(|group| group.recovery_point().is_some())
         };
-        client.map_once(is_taken).await?.context("no point was taken")?;
+        client
+            .map_once(&weft_client::Scope::named(name), is_taken)
+            .await?
+            .context("no point was taken")?;
     }
     client.demote_replication("standby").await?;
     Ok(())

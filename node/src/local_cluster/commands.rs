@@ -141,9 +141,10 @@ impl Agents {
             agents.weft_json(&["drive", "list"]).is_ok_and(|drives| {
                 drives.as_array().is_some_and(|drives| {
                     drives.iter().all(|drive| {
-                        drive["registrations"]
-                            .as_object()
-                            .is_some_and(|known| known.len() >= nodes)
+                        // The program of the previous release, with which upgrades are tested, has only `registrations`.
+                        let registered = drive["info"]["registered_nodes"].as_array().map(Vec::len);
+                        registered.or(drive["registrations"].as_object().map(serde_json::Map::len))
+                            >= Some(nodes)
                     })
                 })
             })

@@ -81,7 +81,7 @@ fn wait_for_drive(agents: &Agents, name: &str, field: &str, value: impl Into<Val
     let holds = |agents: &Agents| {
         let drives = agents.weft_json(&["drive", "list"]).unwrap_or_default();
         let mut drives = drives.as_array().into_iter().flatten();
-        drives.any(|drive| drive["name"] == name && drive[field] == value)
+        drives.any(|drive| drive["info"]["name"] == name && drive["info"][field] == value)
     };
     agents
         .wait_until(&format!("{field} of {name} is {value}"), holds)
@@ -324,7 +324,7 @@ fn an_added_drive_keeps_its_data_when_its_server_loses_its_data_directory() {
     common::run(&agents, "drive drain n3-drive1 --wait");
     let drives = common::run(&agents, "drive list");
     let mut drives = drives.as_array().unwrap().iter();
-    let id = drives.find(|drive| drive["name"] == "n3-more").unwrap()["id"].clone();
+    let id = drives.find(|drive| drive["info"]["name"] == "n3-more").unwrap()["id"].clone();
 
     agents.kill(2).unwrap();
     fs::remove_dir_all(&agents.list[2].config.data_dir).unwrap();

@@ -306,3 +306,8 @@ pub(crate) fn rewrite_config(
 pub(crate) fn write_keys(file: &Path, text: impl AsRef<[u8]>) {
     weft_security::files::write_private(file, text.as_ref()).unwrap();
 }
+
+/// Returns what the cluster has stored about a volume.
+pub fn stored_volume(agents: &Agents, name: &str) -> weft_state::map::Volume {
+    cluster_map(agents).unwrap().volume_named(name).unwrap().clone()
+}

@@ -64,11 +64,11 @@ fn a_scrub_repairs_a_damaged_drive_before_another_one_is_lost() {
     let drives = agents.weft_json(&["drive", "list"]).unwrap();
     let drives = drives.as_array().unwrap().iter();
     let blamed: Vec<_> = drives
-        .filter(|drive| drive["errors"].as_u64() > Some(0))
+        .filter(|drive| drive["info"]["errors"].as_u64() > Some(0))
         .collect();
     let node = &agents.list[damaged].config.name;
     assert!(
-        blamed.len() == 1 && blamed[0]["name"].as_str().unwrap().contains(node),
+        blamed.len() == 1 && blamed[0]["info"]["name"].as_str().unwrap().contains(node),
         "{blamed:?}"
     );
 

@@ -12,7 +12,11 @@ use weft_node::local_cluster::Agents;
 /// A drive's entry in `weft drive list`, or null.
 fn listed(agents: &Agents, name: &str) -> Value {
     let drives = agents.weft_json(&["drive", "list"]).unwrap_or_default();
-    let mut drives = drives.as_array().into_iter().flatten();
+    let mut drives = drives
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(|drive| &drive["info"]);
     drives
         .find(|drive| drive["name"] == name)
         .cloned()

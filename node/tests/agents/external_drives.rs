@@ -218,7 +218,7 @@ fn an_external_drive_recovers_from_lost_reservations_without_fencing_an_agent() 
     agents
         .wait_until("it is listed as unreachable", |agents| {
             let drives = agents.weft_json(&["drive", "list"]);
-            drives.is_ok_and(|drives| drives[3]["state"] == "unreachable")
+            drives.is_ok_and(|drives| drives[3]["info"]["state"] == "unreachable")
         })
         .unwrap();
     expect_no_fencing(&agents.list);
@@ -362,9 +362,11 @@ fn an_external_drive_that_returns_larger_and_with_an_older_list_of_registrants_i
     let are_on_record = |count: usize| {
         let name = name.clone();
         move |agents: &Agents| {
-            let shown = agents.weft_json(&["drive", "show", &name]).unwrap_or_default();
-            let entries = shown["registrations"].to_string();
-            entries.matches("egistered\"").count() == count
+            let map = crate::common::cluster_map(agents);
+            map.is_some_and(|map| {
+                let entries = serde_json::json!(map.drive_named(&name).unwrap().registrations).to_string();
+                entries.matches("egistered\"").count() == count
+            })
         }
     };
     agents.wait_until("all are on record", are_on_record(3)).unwrap();

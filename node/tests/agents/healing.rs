@@ -40,7 +40,9 @@ fn expect_all(agents: &Agents, subnqn: &Nqn, round: u64) {
 fn wait_for_health(agents: &Agents, health: &str, failures_to_spare: u8) {
     let is_reached = |agents: &Agents| {
         let shown = agents.weft_json(&["volume", "show", "v"]);
-        shown.is_ok_and(|shown| shown["health"] == health && shown["failures_to_spare"] == failures_to_spare)
+        shown.is_ok_and(|shown| {
+            shown["info"]["health"] == health && shown["info"]["failures_to_spare"] == failures_to_spare
+        })
     };
     agents
         .wait_until(&format!("the volume is {health}"), is_reached)

@@ -56,8 +56,8 @@ fn wait_for_check(agents: &Agents, exit: i32, code: &str, subject: &str) {
 fn redundancy(agents: &Agents) -> (String, Option<u64>) {
     let shown = agents.weft_json(&["volume", "show", "v"]).unwrap_or_default();
     (
-        shown["health"].as_str().unwrap_or_default().to_owned(),
-        shown["failures_to_spare"].as_u64(),
+        shown["info"]["health"].as_str().unwrap_or_default().to_owned(),
+        shown["info"]["failures_to_spare"].as_u64(),
     )
 }
 
@@ -148,7 +148,7 @@ fn a_dead_external_drive_is_unreachable_and_gets_no_new_chunks() {
     ];
     agents.weft_ok(&add).unwrap();
     // Drives are listed in the order in which they were added.
-    let external = || agents.weft_json(&["drive", "list"]).unwrap()[3].take();
+    let external = || agents.weft_json(&["drive", "list"]).unwrap()[3]["info"].take();
     let name = external()["name"].as_str().unwrap().to_owned();
     let subnqn = volume_with(&agents, "v", "64MiB", "2+1");
     let allocated = || external()["allocated_bytes"].as_u64().unwrap();

@@ -14,6 +14,7 @@ mod changed_drives;
 mod common;
 mod compression;
 mod confinement;
+mod contract;
 mod control_plane;
 mod csi;
 mod dashboards;

@@ -242,7 +242,7 @@ fn a_cluster_is_recovered_from_its_drives_alone_with_a_server_missing() {
     assert_eq!(found["missing_drives"], json!(["n4-drive1"]));
     let after = agents.weft_json(&["volume", "show", "kept"]).unwrap();
     for field in ["size_bytes", "subnqn", "allowed_hosts", "uuid", "block_bytes"] {
-        let value = |shown: &Value| shown.get(field).or(shown["volume"].get(field)).cloned().unwrap();
+        let value = |shown: &Value| shown["info"].get(field).cloned().unwrap();
         assert_eq!(value(&after), value(&before), "{field}");
     }
     assert!(agents.weft_ok(&["pool", "list"]).unwrap().contains("spare"));
@@ -266,7 +266,7 @@ fn a_cluster_is_recovered_from_its_drives_alone_with_a_server_missing() {
     let is_whole = |agents: &Agents| {
         let volumes = agents.weft_json(&["volume", "list"]).unwrap_or_default();
         let status = agents.weft_json(&["status"]).unwrap_or_default();
-        volumes[0]["health"] == "healthy"
+        volumes[0]["info"]["health"] == "healthy"
             && status["voters"]
                 .as_array()
                 .is_some_and(|voters| voters.len() == 3)

@@ -194,7 +194,11 @@ fn a_drive_that_is_not_there_at_the_start_comes_into_service_later() {
         .unwrap();
     let listed = |agents: &Agents| {
         let drives = agents.weft_json(&["drive", "list"]).unwrap_or_default();
-        let mut drives = drives.as_array().into_iter().flatten();
+        let mut drives = drives
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|drive| &drive["info"]);
         drives
             .find(|drive| drive["name"] == "n3-drive1")
             .cloned()

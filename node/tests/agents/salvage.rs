@@ -114,7 +114,7 @@ fn a_served_volume_is_salvaged_and_its_lost_nodes_can_be_removed() {
         agents.kill(index).unwrap();
     }
     wait_for_volume(&agents, "the volume is unavailable", |shown| {
-        shown["health"] == "unavailable"
+        shown["info"]["health"] == "unavailable"
     });
     let may_return =
         |agents: &Agents| refusal(agents, &["volume", "salvage", "v", "--yes"]).contains("may still return");
@@ -145,7 +145,7 @@ fn a_served_volume_is_salvaged_and_its_lost_nodes_can_be_removed() {
     blocks_lost.run(&agents, "volume show", "");
 
     wait_for_volume(&agents, "the dead bands are freed", |shown| {
-        shown["salvage"]["loss"]["dead_bands"] == 0 && shown["health"] == "healthy"
+        shown["salvage"]["loss"]["dead_bands"] == 0 && shown["info"]["health"] == "healthy"
     });
     volume_lost.expect_gone(&agents);
     wait_until_accepted(&agents, &["node", "remove", &lost[0]]);
@@ -228,7 +228,12 @@ fn salvage_takeover_without(second: usize) -> bool {
     let lost = [0, second].map(|index| agents.list[index].config.name.clone());
     let is_down = |agents: &Agents| {
         let shown = agents.weft_json(&["volume", "show", "v"]);
-        shown.is_ok_and(|shown| shown["phase"].get("Recovering").is_some() && shown["health"] == "lost")
+        shown.is_ok_and(|shown| {
+            matches!(
+                crate::common::stored_volume(agents, "v").phase,
+                weft_state::map::Phase::Recovering { .. }
+            ) && shown["info"]["health"] == "lost"
+        })
     };
     for node in &lost {
         wait_until_accepted(&agents, &["node", "out", node]);

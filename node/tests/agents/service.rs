@@ -149,7 +149,7 @@ fn each_boot_mounts_under_another_name_so_that_a_clone_fences_its_original() {
             &format!("volume attach v --host {name} --no-authentication"),
         );
         let clone = run(&agents, &line("mount", "second"))["host"].take();
-        let allowed = run(&agents, "volume show v")["allowed_hosts"].take();
+        let allowed = run(&agents, "volume show v")["info"]["allowed_hosts"].take();
         run(&agents, &line("unmount", "second"));
         assert_ne!(clone, original);
         assert_eq!(allowed, serde_json::json!([clone]));
@@ -164,7 +164,7 @@ fn a_detached_mount_gets_no_access_again_and_leaves_its_clone_attached() {
     run(&agents, "volume create v --size 16MiB --ec 2+1");
     let top = folder.path().display();
     let line = |verb: &str| format!("volume {verb} v {top}/mnt --attach fuse --state-dir {top}/state");
-    let hosts = || run(&agents, "volume show v")["allowed_hosts"].take();
+    let hosts = || run(&agents, "volume show v")["info"]["allowed_hosts"].take();
     let own = run(&agents, &line("mount --mkfs ext4"))["host"].take();
     let own: weft_proto::nqn::Nqn = own.as_str().unwrap().parse().unwrap();
     run(&agents, &format!("volume detach v --host {own}"));

@@ -532,8 +532,8 @@ fn vm_options(agents: &Agents, sockets: &[PathBuf]) -> anyhow::Result<String> {
 /// The serial number that a volume's controllers show.
 fn serial(agents: &Agents, volume: &str) -> anyhow::Result<String> {
     let shown = agents.weft_json(&["volume", "show", volume])?;
-    let uuid: Vec<u8> = serde_json::from_value(shown["uuid"].clone()).context("a volume has a uuid")?;
-    Ok(uuid.iter().take(10).map(|byte| format!("{byte:02x}")).collect())
+    let uuid = shown["info"]["uuid"].as_str().context("a volume has a uuid")?;
+    Ok(uuid.replace('-', "").chars().take(20).collect())
 }
 
 const CHUNKS: u64 = 256;

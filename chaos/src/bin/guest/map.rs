@@ -81,7 +81,7 @@ pub(super) fn test(program: &Path) -> anyhow::Result<()> {
     b.run("weft volume map disk && turn 8 && weft volume unmap other")?;
 
     // A write that waited for the next attach would land on another host's data.
-    let hosts = agents.weft_json(&["volume", "show", "disk"])?["allowed_hosts"].take();
+    let hosts = agents.weft_json(&["volume", "show", "disk"])?["info"]["allowed_hosts"].take();
     let host = hosts[0].as_str().context("the volume has no host")?;
     agents.weft_ok(&["volume", "detach", "disk", "--host", host])?;
     b.run("! put 9 && wait_for has_paths 0")?;

@@ -410,7 +410,13 @@ fn an_owner_that_hears_late_of_its_hand_over_still_serves_what_it_has_taken_over
         Some(Epoch(3)),
         "the former epoch's task takes nothing with it"
     );
-    assert!(scene.ownership.inspect().get(VOLUME.to_string()).is_some());
+    assert!(
+        scene
+            .ownership
+            .inspect(|_| true)
+            .get(VOLUME.to_string())
+            .is_some()
+    );
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::leader::SILENCE;
@@ -12,7 +11,7 @@ use crate::{Refusal, invalid};
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 
 /// When and how fast a cluster heals.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Policy {
     /// A drive that has been absent for this long is marked out. Large servers take five minutes and more to restart.

@@ -2,7 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_message::{Message, message, Part};
+use weft_message::{Message, Part, message};
 
 /// Most names in [`Check::subjects`].
 pub const SUBJECTS_MAX: usize = 100;

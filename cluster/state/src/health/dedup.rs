@@ -42,11 +42,11 @@ pub struct Savings {
 /// Records how much each volume shares, and names the volumes that cannot copy their shared blocks back.
 pub(super) fn check_members(
     state: &ClusterState,
+    chosen: &[&Volume],
     volumes: &mut BTreeMap<VolumeId, VolumeStatus>,
     found: &mut Findings,
 ) {
-    let map = &state.map;
-    for member in map.existing_volumes() {
+    for member in chosen {
         let sharing = &member.services.sharing;
         let shared_bytes = state.shared_bytes(member.id);
         volumes

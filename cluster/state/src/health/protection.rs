@@ -18,11 +18,12 @@ use crate::{ClusterMap, ClusterState};
 /// Makes each volume as weak as the weakest of its sources, and names the volumes whose sources are unreadable or damaged.
 pub(super) fn inherit(
     state: &ClusterState,
+    chosen: &[&Volume],
     volumes: &mut BTreeMap<VolumeId, VolumeStatus>,
     found: &mut Findings,
 ) {
     // A base is older than its clones, and a store has no source. So each source has inherited its own health by then.
-    for volume in state.map.existing_volumes() {
+    for volume in chosen {
         for source in state.sources(volume) {
             if depend_on(volumes, volume.id, source) {
                 check_unreadable(volume, source, found);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use weft_message::{Message, message, Step};
+use weft_message::{Message, Step, message};
 
 use super::check::{Code, Severity};
 use super::findings::Findings;

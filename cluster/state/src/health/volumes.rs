@@ -61,9 +61,10 @@ impl Volumes {
     }
 }
 
-/// Assesses every volume. The band directory stands in for reports that are absent or older than a drive's loss.
+/// Assesses `volumes`. The band directory stands in for reports that are absent or older than a drive's loss.
 pub(super) fn assess_all(
     state: &ClusterState,
+    volumes: &[&Volume],
     reports: &Reports,
     mut margins: Margins<'_>,
     unix_now: u64,
@@ -101,7 +102,7 @@ pub(super) fn assess_all(
     let unserved: BTreeSet<_> = reports.values().flat_map(|report| &report.unserved).collect();
     let staying_drives = map.staying_drives_hash();
     let mut all = Volumes::default();
-    for volume in map.existing_volumes() {
+    for &volume in volumes {
         let reported = owner_report(volume, reports);
         let redundancy = match reported {
             Some((agent, report)) if missing.missing.is_subset(&agent.missing_drives) => {

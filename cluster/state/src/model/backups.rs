@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::RangeInclusive;
 
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_message::message;
 use weft_proto::id::{NodeId, PoolId, VolumeId};
@@ -30,7 +29,7 @@ const REPOSITORIES_MAX: usize = 8;
 const MESSAGE_CHARS_MAX: usize = 300;
 
 /// Which backups of a volume are kept. A backup is kept if any rule keeps it. A rule with the value 0 keeps nothing.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Retention {
     /// Keeps this many of the newest backups.
@@ -74,7 +73,7 @@ impl fmt::Display for Retention {
 }
 
 /// How a volume, or each volume of a pool, is backed up to one repository.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupSchedule {
     /// The interval of the backups. Intervals are counted from 1970, and one backup is made in each.
     pub every_seconds: u64,
@@ -145,7 +144,7 @@ impl BackupSchedule {
 }
 
 /// The results of one volume's backups to one repository. Times are seconds since 1970.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BackupStatus {
     /// When a schedule began to cover the volume.

@@ -9,7 +9,6 @@ mod protection;
 #[cfg(test)]
 mod tests;
 
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{PoolId, VolumeId};
 
@@ -64,7 +63,7 @@ impl Store {
 }
 
 /// The result of a de-duplication pass.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PassResult {
     /// When the pass was requested, in seconds since 1970.
@@ -90,7 +89,7 @@ pub struct Sharing {
     /// Counts the changes that owners have made to the other fields, so that a delayed command changes nothing.
     pub serial: u64,
     /// The store that the volume has joined.
-    pub(super) store: Option<VolumeId>,
+    pub(crate) store: Option<VolumeId>,
     /// The snapshots of stores that the volume keeps from being deleted. The volume's root names at most one of these
     /// snapshots.
     pub(super) holds: Vec<Base>,

@@ -52,6 +52,12 @@ impl Protection {
     }
 
     /// Adds a source's data to the verdict.
+    /// Whether the volume has data in a former erasure code.
+    #[must_use]
+    pub fn is_reencoding(&self) -> bool {
+        self.gaps.iter().any(|gap| gap.cause == Cause::FormerCode)
+    }
+
     fn include(&mut self, source: &Self) {
         self.achieved = self.achieved.least(source.achieved);
         self.is_encrypted &= source.is_encrypted;
@@ -242,14 +248,32 @@ impl ClusterState {
     /// Returns the verdict on each volume that is not being deleted. It visits no band.
     #[must_use]
     pub fn protections(&self, reports: &Reports) -> BTreeMap<VolumeId, Protection> {
+        self.protections_of(&Vec::from_iter(self.map.existing_volumes()), reports)
+    }
+
+    /// Returns the verdicts on `volumes` and on their sources.
+    pub(crate) fn protections_of(
+        &self,
+        volumes: &[&Volume],
+        reports: &Reports,
+    ) -> BTreeMap<VolumeId, Protection> {
+        let has_sources = volumes.iter().any(|volume| self.sources(volume).next().is_some());
         let mut assessor = Assessor {
-            remedies: Some(Remedies::plan(self, reports)),
+            remedies: has_sources.then(|| Remedies::plan(self, reports)),
             ..Assessor::new(self)
         };
-        for volume in self.map.existing_volumes() {
+        for volume in volumes {
             assessor.of(volume);
         }
         assessor.known
+    }
+
+    /// Returns the volumes that have data in a former erasure code.
+    pub(crate) fn reencoding_volumes(&self) -> BTreeSet<VolumeId> {
+        let mut assessor = Assessor::new(self);
+        let volumes = self.map.existing_volumes();
+        let reencoding = volumes.filter(|volume| assessor.of(volume).is_reencoding());
+        reencoding.map(|volume| volume.id).collect()
     }
 
     /// Returns a state that has only `map` and these bands, for a client whose leader computes no verdicts.

@@ -2,7 +2,6 @@
 
 use std::ops::RangeInclusive;
 
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::id::VolumeId;
 
@@ -10,7 +9,7 @@ use super::conflict;
 use crate::{ClusterState, Refusal, Reply, invalid};
 
 /// What a volume's hosts may use together.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Qos {
     /// Commands per second, or 0 for any number.

@@ -2,8 +2,8 @@
 
 use schemars::JsonSchema;
 use serde::Deserialize;
+use weft_client::values::{BackupSchedule, Retention};
 use weft_client::{BackupScheduleInfo, BackupSubject};
-use weft_state::services::{BackupSchedule, Retention};
 
 use crate::Failure;
 use crate::failure::Result;

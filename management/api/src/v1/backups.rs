@@ -120,9 +120,13 @@ async fn create(call: Call, new: NewBackup) -> Result<Task> {
         full,
         new_repository,
     } = new.clone();
-    let map = call.client().map().await?;
-    backups.expected =
-        weft_transfer::backup::Expected::of_configured(&map, &call["repository"], new_repository);
+    backups.expected = weft_transfer::backup::Expected::of_configured(
+        call.client(),
+        &call["repository"],
+        &source,
+        new_repository,
+    )
+    .await?;
     call.client().contents(&source).await?;
     call.service.jobs.start(
         &call,

@@ -4,13 +4,12 @@ use axum::http::StatusCode;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_client::Event;
+use weft_client::values::{EVENTS_MAX, PolicySetting};
 use weft_client::{
     Client, ClusterSettings, DoctorOptions, EventQuery, InitSpec, Membership, SHUTDOWN_GRACE,
     SHUTDOWN_GRACE_MAX, SettingsChange,
 };
 use weft_security::BootstrapSecret;
-use weft_state::events::EVENTS_MAX;
-use weft_state::healing::PolicySetting;
 
 use super::of_given_address;
 use super::security::Secrets;

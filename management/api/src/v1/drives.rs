@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
+use weft_client::WorkKind;
 use weft_client::{DriveInfo, DriveSource, DriveSpec, Target};
 use weft_proto::media::IndirectionUnit;
 use weft_transfer::Observer as _;
@@ -14,7 +15,7 @@ use crate::Failure;
 use crate::failure::Result;
 use crate::operation::{Call, Created, Json, Nothing, Operation};
 use crate::paging::Paging;
-use crate::tasks::{Task, Work};
+use crate::tasks::{Task, work};
 use crate::values::{Bounded, Class, HostNqn, Name};
 
 pub(super) fn operations() -> Vec<Operation> {
@@ -80,9 +81,7 @@ pub(super) fn operations() -> Vec<Operation> {
             "Move all data off a drive",
             async |call, given: Consent| {
                 let marked = given.client(&call).drain(Target::Drive(&call["drive"])).await?;
-                Work::DrainDrive
-                    .started(&call, &call["drive"], marked.warnings)
-                    .await
+                work::started(WorkKind::DrainDrive, &call, &call["drive"], marked.warnings).await
             },
         ),
     ]
@@ -156,10 +155,10 @@ async fn add(call: Call, new: NewDrive) -> Result<Created<DriveInfo>> {
         new.force,
         chap_secrets(new.dhchap_secret, new.dhchap_ctrl_secret, None)?,
     );
-    let before = client.map().await?;
+    let before = client.outline().await?;
     let added = client.add_drive(&spec).await?;
     Ok(Created {
-        existed: before.drives.contains_key(&added.drive),
+        existed: before.drives.contains(&added.drive),
         object: client.drive(&added.name).await?.info,
     })
 }

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
+use weft_client::values::Network;
 use weft_client::{Authentication, GuestAttachment, GuestSpec, HostSpec};
 use weft_proto::tcp::Digests;
-use weft_state::hosts::Network;
 
 use crate::Failure;
 use crate::failure::Result;

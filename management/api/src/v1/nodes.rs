@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
+use weft_client::WorkKind;
+use weft_client::values::STOP_RESERVATION_SECONDS;
 use weft_client::{Client, MAINTENANCE_MAX, Membership, Target};
-use weft_state::stops::StopReservation;
 
 use super::cluster::bootstrap_client;
 use super::{Consent, of_given_address};
@@ -13,7 +14,7 @@ use crate::Failure;
 use crate::failure::Result;
 use crate::operation::{Call, Created, Json, Nothing, Operation};
 use crate::paging::Paging;
-use crate::tasks::Work;
+use crate::tasks::work;
 use crate::values::{Bounded, Name, within};
 
 pub(super) fn operations() -> Vec<Operation> {
@@ -92,9 +93,7 @@ pub(super) fn operations() -> Vec<Operation> {
             "Move all data and volumes off a node",
             async |call, given: Consent| {
                 let marked = given.client(&call).drain(Target::Node(&call["node"])).await?;
-                Work::DrainNode
-                    .started(&call, &call["node"], marked.warnings)
-                    .await
+                work::started(WorkKind::DrainNode, &call, &call["node"], marked.warnings).await
             },
         ),
         Operation::new(
@@ -197,7 +196,7 @@ struct Reservation {
     /// The caller's name, under which it renews the reservation. Without one that ends when the nodes have started again.
     holder: Option<Name>,
     /// The time after which it expires. Default: 30 minutes.
-    seconds: Option<within!(StopReservation::SECONDS)>,
+    seconds: Option<within!(STOP_RESERVATION_SECONDS)>,
 }
 
 #[derive(Deserialize, JsonSchema)]

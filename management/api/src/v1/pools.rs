@@ -2,6 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::Deserialize;
+use weft_client::WorkKind;
 use weft_client::{FastPoolSpec, PoolChange, PoolInfo, PoolSpec};
 use weft_proto::band::{Geometry, PARITY_SHARDS_MAX};
 use weft_transfer::Observer as _;
@@ -9,7 +10,7 @@ use weft_transfer::Observer as _;
 use crate::failure::{Failure, Result};
 use crate::operation::{Call, Created, Json, Nothing, Operation, Warned};
 use crate::paging::Paging;
-use crate::tasks::{Task, Work};
+use crate::tasks::{Task, work};
 use crate::values::{Bounded, Class, Codec, Domain, ErasureCode, INTEGER_MAX, Name, Room};
 
 type Shards = Bounded<1, { PARITY_SHARDS_MAX as u64 }>;
@@ -65,7 +66,7 @@ pub(super) fn operations() -> Vec<Operation> {
             "Run a pass of de-duplication now",
             async |call, _: Nothing| {
                 call.client().start_dedup(Some(&call["pool"])).await?;
-                Work::Dedup.task(call.client(), &call["pool"]).await
+                work::task(WorkKind::Dedup, call.client(), &call["pool"]).await
             },
         ),
         Operation::new(

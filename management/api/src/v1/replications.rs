@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
+use weft_client::values::{BYTES_PER_SECOND, INTERVAL_SECONDS};
 use weft_client::{ReplicationChange, ReplicationInfo, ReplicationSpec};
-use weft_state::services::replication::{BYTES_PER_SECOND, INTERVAL_SECONDS};
 
 use crate::Failure;
 use crate::failure::Result;

@@ -3,9 +3,9 @@
 use schemars::JsonSchema;
 use serde::Deserialize;
 use weft_auth::Hash;
+use weft_client::values::{Holder, Kind, Kinds, SecretChange, SecretSet};
 use weft_client::{RevealedSecrets, SecretSummary, parse, parse_secret};
 use weft_proto::nqn::Nqn;
-use weft_state::secrets::{Holder, Kind, Kinds, SecretChange, SecretSet};
 
 use crate::Failure;
 use crate::failure::Result;

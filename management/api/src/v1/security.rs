@@ -4,16 +4,17 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_client::WorkKind;
+use weft_client::values::CREDENTIAL_LIFETIME_SECONDS;
 use weft_client::{CredentialInfo, FIRST_ADMINISTRATOR, RoleSpec, SecurityChange, TokenInfo};
 use weft_security::Credential;
-use weft_state::security::CREDENTIAL_LIFETIME_SECONDS;
 
 use super::Force;
 use crate::Failure;
 use crate::failure::Result;
 use crate::operation::{Call, Json, Nothing, Operation};
 use crate::paging::Paging;
-use crate::tasks::Work;
+use crate::tasks::work;
 use crate::values::{Bounded, Lifetime, Name};
 
 pub(super) fn operations() -> Vec<Operation> {
@@ -204,7 +205,7 @@ pub(super) fn operations() -> Vec<Operation> {
             "Wrap all volume keys with the nodes' first key; with force without the nodes that have none",
             async |call, given: Force| {
                 call.client().rotate_key(given.force).await?;
-                Work::RotateKey.task(call.client(), "cluster").await
+                work::task(WorkKind::RotateKey, call.client(), "cluster").await
             },
         ),
     ]

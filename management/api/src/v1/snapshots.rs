@@ -270,7 +270,7 @@ struct Schedule {
     keep: Keep,
 }
 
-type Keep = Bounded<1, { weft_state::services::Schedule::KEEP_MAX as u64 }>;
+type Keep = Bounded<1, { weft_client::values::SCHEDULE_KEEP_MAX }>;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

@@ -6,7 +6,7 @@ use crate::Failure;
 use crate::failure::Result;
 use crate::operation::{Call, Json, Nothing, Operation};
 use crate::paging::{Page, Paging};
-use crate::tasks::{Task, Work};
+use crate::tasks::{Task, work};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -35,8 +35,8 @@ fn unknown(id: &str) -> Failure {
 }
 
 async fn find(call: &Call, id: &str) -> Result<Task> {
-    match Work::parse(id) {
-        Some((work, subject)) => work.task(call.client(), subject).await,
+    match work::parse(id) {
+        Some((kind, subject)) => work::task(kind, call.client(), subject).await,
         None => {
             let found = call
                 .service
@@ -50,10 +50,10 @@ async fn find(call: &Call, id: &str) -> Result<Task> {
 }
 
 async fn list(call: Call, paging: Paging) -> Result<Json<Page<Task>>> {
-    let of_cluster = Work::current(call.client())
+    let after = paging.after.as_deref().unwrap_or_default();
+    let of_cluster = work::current(call.client(), after, paging.read_limit())
         .await?
-        .into_iter()
-        .map(|(work, subject)| work.id(&subject));
+        .into_iter();
     let of_agent = call
         .service
         .jobs
@@ -78,7 +78,7 @@ async fn get(call: Call, _: Nothing) -> Result<Json<Task>> {
 
 async fn cancel(call: Call, _: Nothing) -> Result<()> {
     let id = &call["task"];
-    match Work::parse(id).map(|(work, subject)| work.drained(subject)) {
+    match work::parse(id).map(|(kind, subject)| work::drained(kind, subject)) {
         Some(Some(target)) => Ok(call.client().cancel_drain(target).await.map(drop)?),
         Some(None) => Err(Failure::conflict("work of this kind cannot be cancelled")),
         None => call

@@ -2,18 +2,19 @@
 
 use schemars::JsonSchema;
 use serde::Deserialize;
+use weft_client::WorkKind;
+use weft_client::values::Qos;
 use weft_client::{
     Client, PendingSalvage, Reference, SalvageReport, VolumeChange, VolumeInfo, VolumeOptions, VolumeSpec,
 };
 use weft_message::{Message, message};
-use weft_state::services::Qos;
 
 use super::{Consent, Force, POLL_INTERVAL};
 use crate::Failure;
 use crate::failure::Result;
 use crate::operation::{Call, Created, Json, Nothing, Operation, Warned};
 use crate::paging::Paging;
-use crate::tasks::{Task, Work};
+use crate::tasks::{Task, work};
 use crate::values::{
     BlockSize, Bounded, ByLabel, Codec, ErasureCode, LabelSelector, LabelValue, Name, Size, within,
 };
@@ -27,11 +28,14 @@ pub(super) fn operations() -> Vec<Operation> {
             "List volumes",
             async |call, given: Selection| {
                 let selector = given.selector.map(|selector| selector.0);
-                let volumes = call.client().selected_volumes(selector.as_ref()).await?;
                 let paging = Paging {
                     limit: given.limit,
                     after: given.after,
                 };
+                let volumes = call
+                    .client()
+                    .volume_page(selector, paging.after.clone(), paging.read_limit())
+                    .await?;
                 Ok(
                     paging.of(volumes.into_iter().map(|volume| volume.info), |volume| {
                         volume.name.clone()
@@ -106,7 +110,7 @@ pub(super) fn operations() -> Vec<Operation> {
             "Make a clone independent of its snapshot",
             async |call, _: Nothing| {
                 call.client().flatten_volume(&call["volume"]).await?;
-                Work::Flatten.task(call.client(), &call["volume"]).await
+                work::task(WorkKind::Flatten, call.client(), &call["volume"]).await
             },
         ),
         Operation::new(
@@ -120,7 +124,7 @@ pub(super) fn operations() -> Vec<Operation> {
                     no_redundancy: given.no_redundancy,
                     ..VolumeChange::default()
                 };
-                start(&call, Work::Reencode, &change, given.allow_less_protection).await
+                start(&call, WorkKind::Reencode, &change, given.allow_less_protection).await
             },
         ),
         Operation::new(
@@ -135,7 +139,7 @@ pub(super) fn operations() -> Vec<Operation> {
                     no_redundancy: given.no_redundancy,
                     ..VolumeChange::default()
                 };
-                start(&call, Work::PoolMove, &change, given.allow_less_protection).await
+                start(&call, WorkKind::PoolMove, &change, given.allow_less_protection).await
             },
         ),
         Operation::new(
@@ -148,7 +152,7 @@ pub(super) fn operations() -> Vec<Operation> {
                     cancel_move: true,
                     ..VolumeChange::default()
                 };
-                start(&call, Work::PoolMove, &change, given.allow_less_protection).await
+                start(&call, WorkKind::PoolMove, &change, given.allow_less_protection).await
             },
         ),
         Operation::new(
@@ -158,7 +162,7 @@ pub(super) fn operations() -> Vec<Operation> {
             "Verify a volume's data, and repair what is damaged",
             async |call, _: Nothing| {
                 call.client().start_scrub(&[call["volume"].to_owned()]).await?;
-                Work::Scrub.task(call.client(), &call["volume"]).await
+                work::task(WorkKind::Scrub, call.client(), &call["volume"]).await
             },
         ),
         Operation::new(
@@ -244,11 +248,16 @@ struct Selection {
     after: Option<String>,
 }
 
-/// Makes a change that starts `work`.
-async fn start(call: &Call, work: Work, change: &VolumeChange, has_consent: bool) -> Result<Warned<Task>> {
+/// Makes a change that starts work of this `kind`.
+async fn start(
+    call: &Call,
+    kind: WorkKind,
+    change: &VolumeChange,
+    has_consent: bool,
+) -> Result<Warned<Task>> {
     let client = call.client().allowing_less_protection(has_consent);
     let changed = client.change_volume(&call["volume"], change).await?;
-    work.started(call, &call["volume"], changed.warnings).await
+    work::started(kind, call, &call["volume"], changed.warnings).await
 }
 
 async fn info(call: &Call, name: &str) -> Result<Json<VolumeInfo>> {
@@ -309,6 +318,9 @@ with_volume_options!(
         name: Name,
         /// The snapshot to clone, as `VOLUME@SNAPSHOT`. Without this field the volume is empty, and needs `size_bytes`.
         clone_of: Option<String>,
+        /// Without `ec`, give a clone the erasure code of its pool if that has more parity than the code of its source.
+        #[serde(default)]
+        pool_parity: bool,
         /// The logical block size that hosts see. Default: for a clone, the source's block size; otherwise 4096.
         block_bytes: Option<BlockSize>,
         /// The volume's labels.
@@ -341,6 +353,9 @@ async fn create(call: Call, new: NewVolume) -> Result<Created<VolumeInfo>> {
     let mut options = new.options()?;
     options.extra.no_flatten = new.no_flatten;
     spec.apply(&options);
+    if new.pool_parity && options.geometry.is_none() {
+        client.raise_to_pool_parity(&mut spec).await?;
+    }
     spec.block_bytes = new.block_bytes.as_ref().map_or(spec.block_bytes, |bytes| bytes.0);
     let labels = new.labels.iter().flat_map(|labels| labels.0.clone());
     spec.labels.extend(labels.map(|(key, value)| (key, value.0)));

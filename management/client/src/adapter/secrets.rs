@@ -5,6 +5,7 @@
 use weft_auth::Hash;
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
+use weft_state::Scope;
 use weft_state::hosts::HostCommand;
 use weft_state::map::Volume;
 use weft_state::secrets::{Holder, Kind, Kinds, SecretSet};
@@ -30,7 +31,7 @@ impl Client {
     /// # Errors
     /// `NotFound` if `host` is not attached to that volume.
     pub async fn adapter_secrets(&self, uuid: [u8; 16], host: &Nqn) -> Result<SecretSet> {
-        let map = self.map().await?;
+        let map = self.map_of(&Scope::of_uuid(uuid).and_host(host)).await?;
         self.stored_secrets(&map, attached(&map, uuid, host)?, host).await
     }
 
@@ -51,7 +52,7 @@ impl Client {
     /// # Errors
     /// `Refused` if the attachment got other secrets meanwhile.
     pub async fn secure_adapter(&self, uuid: [u8; 16], host: &Nqn, secrets: SecretSet) -> Result<()> {
-        let map = self.map().await?;
+        let map = self.map_of(&Scope::of_uuid(uuid).and_host(host)).await?;
         let volume = attached(&map, uuid, host)?.id;
         let host = host.clone();
         self.propose(

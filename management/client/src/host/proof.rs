@@ -14,7 +14,7 @@ use weft_proto::grpc::admin::InspectRequest;
 use weft_proto::nqn::Nqn;
 use weft_state::hosts::{CSI_PREFIX, HostKind, MOUNT_PREFIX, Network, Proof, ProofCommand, network};
 use weft_state::secrets::{Holder, Kind, Secret, SecretChange};
-use weft_state::{ClusterMap, Feature};
+use weft_state::{ClusterMap, Feature, Scope};
 
 use super::{HostAccess, commands, host_access};
 use crate::{Client, Error, ErrorKind, Result, agent, secrets, view};
@@ -183,7 +183,7 @@ impl Client {
                 }
                 let request = InspectRequest {
                     host: host.as_str().to_owned(),
-                    log: false,
+                    ..InspectRequest::default()
                 };
                 let reply = agent::reply(address, self.admin(address).await?.inspect(request).await)?;
                 let malformed =
@@ -235,7 +235,10 @@ impl Client {
             .into(),
         )
         .await?;
-        Ok(HostProof::of(&self.map_without_volumes().await?, host))
+        Ok(HostProof::of(
+            &self.map_of(&Scope::default().and_host(host)).await?,
+            host,
+        ))
     }
 
     /// Draws a secret for a connected host, and returns the commands with which the host takes the secret into use.
@@ -341,7 +344,10 @@ impl Client {
         }
         self.propose_secrets(&Holder::Host(host.clone()), SecretChange::FinishRotation)
             .await?;
-        Ok(HostProof::of(&self.map_without_volumes().await?, host))
+        Ok(HostProof::of(
+            &self.map_of(&Scope::default().and_host(host)).await?,
+            host,
+        ))
     }
 
     /// Lets the hosts whose secrets were lost in a recovery connect again, from their former addresses.

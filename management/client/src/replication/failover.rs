@@ -72,7 +72,7 @@ impl Client {
         is_done: fn(&Volume) -> bool,
     ) -> Result<ClusterMap> {
         let all_done = |map: &ClusterMap| volumes.iter().filter_map(|id| map.volumes.get(id)).all(is_done);
-        let (has_finished, map) = self.wait_until(all_done).await?;
+        let (has_finished, map) = self.wait_until(None, all_done).await?;
         if !has_finished {
             let seconds = self.timeout.as_secs();
             return Err(Error::refused(format!(
@@ -92,7 +92,7 @@ impl Client {
             map.replication_group(name)
                 .is_none_or(|group| group.is_primary() || group.unsettled_member().is_none())
         };
-        Ok(self.wait_until(is_settled).await?.1)
+        Ok(self.wait_until(None, is_settled).await?.1)
     }
 
     /// Closes a group's primaries to hosts and takes their final point, to which the other site can then be promoted. The
@@ -250,7 +250,7 @@ impl Client {
                 map.replication_group(name)
                     .is_none_or(|group| has_point(&group) || group.has_answered(request))
             };
-            map = self.wait_until(has_ended).await?.1;
+            map = self.wait_until(None, has_ended).await?.1;
         }
         let group = group_named(&map, name)?;
         if !has_point(&group) {

@@ -8,6 +8,7 @@ use weft_proto::grpc::admin::{
     Extents, ListPointReply, ListPointRequest, Range, ReadPointRequest, ShowPeerRequest, WriteReplicaRequest,
 };
 use weft_state::ClusterMap;
+use weft_state::Scope;
 use weft_state::map::Volume;
 use weft_state::services::replication::{PointId, ReplicationCommand, Site};
 
@@ -33,15 +34,15 @@ impl Client {
         Ok(client)
     }
 
-    /// Reads this client's cluster as a site.
-    pub async fn site(&self) -> Result<Site> {
-        let site = self.map().await?.as_site();
+    /// Reads this client's cluster as a site, with at least the volumes of `scope`, or with all.
+    pub async fn site(&self, scope: Option<&Scope>) -> Result<Site> {
+        let site = self.read_map(scope).await?.as_site();
         site.ok_or_else(|| Error::refused("the cluster has not been created"))
     }
 
     /// Returns the data that copies may add to the pool of `volume`, if the leader knows that.
     pub async fn room_for_copies(&self, volume: &Volume) -> Option<u64> {
-        let health = self.assessment().await.ok()?;
+        let health = self.assessment_of_pools(&[]).await.ok()?;
         health.pools.get(&volume.pool)?.free_for_copies_bytes
     }
 
@@ -98,9 +99,13 @@ impl Client {
         self.propose(command.into()).await.map(drop)
     }
 
-    /// Polls the map until `condition` holds. Returns `None` at the client's timeout.
-    pub async fn map_once(&self, condition: impl Fn(&ClusterMap) -> bool) -> Result<Option<ClusterMap>> {
-        let (holds, map) = self.wait_until(condition).await?;
+    /// Polls the map of `scope` until `condition` holds. Returns `None` at the client's timeout.
+    pub async fn map_once(
+        &self,
+        scope: &Scope,
+        condition: impl Fn(&ClusterMap) -> bool,
+    ) -> Result<Option<ClusterMap>> {
+        let (holds, map) = self.wait_until(Some(scope), condition).await?;
         Ok(holds.then_some(map))
     }
 

@@ -9,6 +9,7 @@ use weft_client::{ByteRange, Client, Contents, Error, Reference, Result, Snapsho
 use weft_message::message;
 use weft_proto::id::SnapshotId;
 use weft_state::ClusterMap;
+use weft_state::Scope;
 use weft_state::map::Volume;
 use weft_state::services::{BackupRules, Purpose, Snapshot};
 
@@ -35,7 +36,7 @@ impl Backups {
     ) -> Result<BackupInfo> {
         name.iter()
             .try_for_each(|name| validate::name("backup name", name))?;
-        let map = client.map().await?;
+        let map = client.map_with(source).await?;
         let (volume, snapshot) = Reference::parse(source)?.resolve(&map)?;
         if volume.services.is_encrypted() && self.keys.is_empty() {
             return Err(Error::refused(message!(
@@ -137,7 +138,7 @@ impl<'a> Job<'a> {
         };
         // `map` may be older than another job's backup.
         if forgotten(map).is_some()
-            && let Some(snapshot) = forgotten(&self.client.map().await?)
+            && let Some(snapshot) = forgotten(&self.client.map_of(&Scope::of([self.volume.id])).await?)
         {
             self.reader.report_rollback(snapshot).await?;
             self.observer.note(&message!(

@@ -205,7 +205,7 @@ impl Backups {
         let repository = unless_interrupted(observer, self.open()).await?;
         let manifest = unless_interrupted(observer, newest(&repository, choice)).await?;
         let backup = &manifest.description;
-        let map = client.map().await?;
+        let map = client.map_with(name).await?;
         if map.volume_named(name).is_some() {
             return refused(message!(
                 "volume {name} exists; a restore creates a new volume, so choose another name"
@@ -238,7 +238,7 @@ impl Backups {
             "{name:.100}.restoring-{:016x}",
             u128::from_be_bytes(backup.snapshot_uuid) as u64
         );
-        let map = client.map().await?;
+        let map = client.map_with(name).await?;
         let mut spec = VolumeSpec::with_options(name, inherited(backup, how));
         if let Some(filter) = spec
             .filters
@@ -300,7 +300,7 @@ impl Backups {
             }
             return Err(error);
         }
-        if let Ok(map) = client.map().await
+        if let Ok(map) = client.map_with(name).await
             && let Some(restored) = map.volume_named(name)
             && manifest.is_scheduled()
             && map.backup_schedules(restored).is_empty()

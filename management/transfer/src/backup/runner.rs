@@ -48,6 +48,8 @@ struct Runner<'a> {
     /// When the repository was last opened.
     opened_at: Instant,
     poll_interval: Duration,
+    /// The backups that were due in the last map and have found no room yet, the most urgent last.
+    waiting: Vec<(VolumeId, Rc<Work>)>,
 }
 
 /// Runs the schedules of the repository `name` as the node `node`, until it is dropped. It spawns local tasks.
@@ -72,19 +74,30 @@ pub async fn run_schedules(
         is_prune_due: true,
         opened_at: Instant::now(),
         poll_interval: Duration::from_secs(1),
+        waiting: Vec::new(),
     };
     loop {
         if let Err(error) = runner.start_due().await {
             tracing::debug!(repository = name, %error, "no scheduled backup was started; retrying");
         }
-        tokio::select! {
-            Some(ended) = runner.tasks.join_next_with_id() => {
-                let (id, has_succeeded) = ended.unwrap_or_else(|panic| (panic.id(), false));
-                if let Some((task, started)) = runner.running.remove(&id) {
-                    runner.end(task, started, has_succeeded);
+        // Reading the map of all volumes after each backup would make a round's cost grow with its square.
+        let mut pause = std::pin::pin!(tokio::time::sleep(runner.poll_interval));
+        loop {
+            let (id, has_succeeded) = tokio::select! {
+                Some(ended) = runner.tasks.join_next_with_id() => ended.unwrap_or_else(|panic| (panic.id(), false)),
+                () = &mut pause => break,
+            };
+            let Some((task, started)) = runner.running.remove(&id) else {
+                break;
+            };
+            runner.end(task, started, has_succeeded);
+            // After a failure the repository is opened again, which finds out what is wrong with it.
+            match runner.waiting.pop() {
+                Some((volume, work)) if has_succeeded && matches!(task, Task::Backup(_)) => {
+                    runner.start(Task::Backup(volume), work);
                 }
+                _ => break,
             }
-            () = tokio::time::sleep(runner.poll_interval) => {}
         }
     }
 }
@@ -134,7 +147,8 @@ impl Runner<'_> {
                 .is_none_or(|(since, pause)| since.elapsed() >= *pause)
     }
 
-    fn due(&self, map: &ClusterMap, now: u64) -> Vec<Task> {
+    /// Returns the tasks that can start now, and the backups that have to wait for room.
+    fn due(&self, map: &ClusterMap, now: u64) -> (Vec<Task>, Vec<VolumeId>) {
         let wants_prune = self.is_prune_due && self.may_start(Task::Prune);
         let mut backups =
             Vec::from_iter(self.assignment.volumes(map).filter(|(volume, schedule, status)| {
@@ -172,10 +186,12 @@ impl Runner<'_> {
         if self.may_start(Task::Verify) && self.assignment.unverified(map, now).next().is_some() {
             due.push(Task::Verify);
         }
-        due
+        let waiting = backups.iter().skip(free).map(|(volume, ..)| volume.id);
+        (due, waiting.collect())
     }
 
     async fn start_due(&mut self) -> Result<()> {
+        self.waiting.clear();
         let client = &self.assignment.client;
         let map = client.map().await?;
         let now = client.cluster_time().await?;
@@ -194,7 +210,7 @@ impl Runner<'_> {
         self.poll_interval = Duration::from_secs(shortest.map_or(1, |every| every / 60).clamp(1, 10));
         self.pauses
             .retain(|task, _| !matches!(task, Task::Backup(volume) if !map.volumes.contains_key(volume)));
-        let due = self.due(&map, now);
+        let (due, waiting) = self.due(&map, now);
         // Opening the repository again tells a long task from a task that hangs.
         let may_hang = !self.running.is_empty() && self.opened_at.elapsed() >= RESPONSE_MAX;
         let is_needed = !due.is_empty() || may_hang || status.error.is_some() || status.id.is_none();
@@ -208,26 +224,35 @@ impl Runner<'_> {
             assignment: Rc::clone(&self.assignment),
             repository: opened?,
             map,
+            now,
         });
-        let is_verified = !self.pauses.contains_key(&Task::Verify);
+        self.waiting = waiting
+            .into_iter()
+            .rev()
+            .map(|volume| (volume, Rc::clone(&work)))
+            .collect();
         for task in due {
-            let work = Rc::clone(&work);
-            let handle = self.tasks.spawn_local(async move {
-                let result = match task {
-                    Task::Backup(volume) => work.back_up(volume).await,
-                    Task::Prune => work.prune(is_verified).await,
-                    Task::Verify => work.verify(now).await,
-                    Task::Open => unreachable!("the runner opens the repository itself"),
-                };
-                let repository = &work.assignment.name;
-                result
-                    .inspect_err(|error| {
-                        tracing::warn!(repository, ?task, "scheduled task failed; will retry: {error}")
-                    })
-                    .is_ok()
-            });
-            self.running.insert(handle.id(), (task, Instant::now()));
+            self.start(task, Rc::clone(&work));
         }
         Ok(())
+    }
+
+    fn start(&mut self, task: Task, work: Rc<Work>) {
+        let is_verified = !self.pauses.contains_key(&Task::Verify);
+        let handle = self.tasks.spawn_local(async move {
+            let result = match task {
+                Task::Backup(volume) => work.back_up(volume).await,
+                Task::Prune => work.prune(is_verified).await,
+                Task::Verify => work.verify(work.now).await,
+                Task::Open => unreachable!("the runner opens the repository itself"),
+            };
+            let repository = &work.assignment.name;
+            result
+                .inspect_err(|error| {
+                    tracing::warn!(repository, ?task, "scheduled task failed; will retry: {error}")
+                })
+                .is_ok()
+        });
+        self.running.insert(handle.id(), (task, Instant::now()));
     }
 }

@@ -104,6 +104,8 @@ pub(super) struct Work {
     pub(super) assignment: Rc<Assignment>,
     pub(super) repository: Repository,
     pub(super) map: ClusterMap,
+    /// The cluster time of `map`.
+    pub(super) now: u64,
 }
 
 /// Returns the backups of `volume` under any of its names, and those of its name whose manifest is unreadable.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use weft_client::{Client, Error, ErrorKind, Result};
 use weft_message::message;
 use weft_state::ClusterMap;
+use weft_state::Scope;
 use weft_state::services::replication::{
     Group, Outcome, POINT_GAP_SECONDS, Pairing, PointId, ReplicationCommand, Site, Step,
 };
@@ -83,7 +84,7 @@ impl Attempt {
             Outcome::Failed(error.to_string().into())
         };
         let reported = async {
-            let map = self.link.own.map().await?;
+            let map = self.link.own.map_of(&Scope::of_replication(&self.name)).await?;
             let group = map
                 .replication_group(&self.name)
                 .ok_or_else(|| replaced(&self.name))?;
@@ -120,8 +121,17 @@ impl Attempt {
     }
 
     async fn look(&self, peer: &Client) -> Result<View> {
-        let map = self.link.own.map().await?;
-        let site = peer.site().await.map_err(of_peer(&self.link.peer))?;
+        let map = self.link.own.map_of(&Scope::of_replication(&self.name)).await?;
+        let members = map.replication_group(&self.name).map(|group| group.members);
+        let uuids = members.iter().flatten().map(|member| member.lineage());
+        let counterparts = Scope {
+            uuids: uuids.collect(),
+            ..Scope::default()
+        };
+        let site = peer
+            .site(Some(&counterparts))
+            .await
+            .map_err(of_peer(&self.link.peer))?;
         Ok(View { map, site })
     }
 
@@ -195,7 +205,10 @@ impl Attempt {
         let map = peer
             .clone()
             .with_timeout(OWNER_TIMEOUT)
-            .map_once(is_settled)
+            .map_once(
+                &Scope::of(pairing.pairs.iter().map(|pair| pair.source.id)),
+                is_settled,
+            )
             .await;
         let unserved = || {
             Error::refused(message!(
@@ -215,7 +228,7 @@ impl Attempt {
             let early = POINT_GAP_SECONDS.saturating_sub(last_taken_at.abs_diff(now));
             tokio::time::sleep(Duration::from_secs(early)).await;
             let view = View {
-                map: self.link.own.map().await?,
+                map: self.link.own.map_of(&Scope::of_replication(&self.name)).await?,
                 site: self.settled_site(peer, before).await?,
             };
             let pairing = view.pairing(&self.name)?;
@@ -253,7 +266,7 @@ impl Attempt {
             .own
             .clone()
             .with_timeout(OWNER_TIMEOUT)
-            .map_once(is_over)
+            .map_once(&Scope::of_replication(&self.name), is_over)
             .await?;
         map.ok_or_else(|| {
             Error::refused(format!("a replica does not complete its {what}"))

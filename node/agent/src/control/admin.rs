@@ -86,12 +86,10 @@ impl AdminService {
         };
         // This agent's map may lag behind the volume's creation.
         for _ in 0..20 {
-            if self
-                .inspector
-                .volumes_in(pools)
-                .await
-                .values()
-                .any(|own| own == volume)
+            let map = self.inspector.served_map().await;
+            if map
+                .volume_named(volume)
+                .is_some_and(|found| pools.contains(&found.pool))
             {
                 return Ok(());
             }
@@ -184,13 +182,18 @@ impl Admin for AdminService {
         if request.get_ref().log {
             Origin::of(&request).require(is_administrator, "read an agent's log")?;
             // The log is needed most when the data thread hangs.
-            let tree = tokio::time::timeout(STATE_TIMEOUT, self.inspector.inspect()).await;
+            let tree =
+                tokio::time::timeout(STATE_TIMEOUT, self.inspector.inspect(weft_client::WHOLE_STATE)).await;
             return Ok(Response::new(InspectReply {
                 json: tree.ok().and_then(Result::ok).unwrap_or_default().to_string(),
                 log: weft_common::recent_log::lines(),
             }));
         }
-        let tree = self.inspector.inspect().await;
+        let parts = request.get_ref().parts.clone();
+        let tree = self
+            .inspector
+            .inspect(parts.unwrap_or(weft_client::WHOLE_STATE))
+            .await;
         let mut tree = tree.map_err(|ended| Status::unavailable(ended.to_string()))?;
         tree["caller"] = serde_json::json!(request.remote_addr().map(|from| from.ip().to_canonical()));
         if let Some(Role::VolumeOperator(pools)) = Origin::of(&request).access.role() {

@@ -17,9 +17,11 @@ use weft_client::{IN_NO_CLUSTER, unix_now};
 use weft_common::data_thread::{DataThread, DataThreadStopped};
 use weft_common::supervisor;
 use weft_metadata::service::{MetadataService, Monitor};
-use weft_proto::id::{NodeId, PoolId};
+use weft_proto::grpc::admin::StateParts;
+use weft_proto::id::{NodeId, PoolId, VolumeId};
 use weft_state::fitness::Link;
 use weft_state::health::assess_agent;
+use weft_state::map::Volume;
 use weft_state::report::REPORT_LIFETIME;
 use weft_state::{ClusterMap, Level};
 
@@ -151,25 +153,24 @@ impl Inspector {
         self.control().security_obstacle = obstacle;
     }
 
-    /// Returns the ID and the name of each volume in `pools`, by the data plane's map.
-    pub(super) async fn volumes_in(&self, pools: &BTreeSet<PoolId>) -> BTreeMap<String, String> {
+    /// Returns the data plane's map, or an empty one while the agent serves nothing.
+    pub(super) async fn served_map(&self) -> Arc<ClusterMap> {
         let map = self
             .data
             .call(async |state| Some(state.data_plane.borrow().as_ref()?.map()));
-        let map = map.await.ok().flatten().unwrap_or_default();
-        let own = map.volumes.values().filter(|volume| pools.contains(&volume.pool));
-        own.map(|volume| (volume.id.to_string(), volume.name.clone()))
-            .collect()
+        map.await.ok().flatten().unwrap_or_default()
     }
 
     /// Removes from the live state what concerns other pools.
     pub(super) async fn restrict(&self, tree: &mut Value, pools: &BTreeSet<PoolId>) {
-        let own = self.volumes_in(pools).await;
+        let map = self.served_map().await;
+        let is_own = |volume: Option<&Volume>| volume.is_some_and(|volume| pools.contains(&volume.pool));
+        let with_id = |id: &str| map.volumes.get(&VolumeId(id.strip_prefix('v')?.parse().ok()?));
         let Some(tree) = tree.as_object_mut() else { return };
         tree.retain(|field, value| {
             match (field.as_str(), value.as_object_mut()) {
-                ("volumes" | "connected_hosts", Some(by_id)) => by_id.retain(|id, _| own.contains_key(id)),
-                ("guests", Some(by_name)) => by_name.retain(|name, _| own.values().any(|own| own == name)),
+                ("volumes" | "connected_hosts", Some(by_id)) => by_id.retain(|id, _| is_own(with_id(id))),
+                ("guests", Some(by_name)) => by_name.retain(|name, _| is_own(map.volume_named(name))),
                 ("state" | "incarnation" | "version" | "max_level" | "stopping" | "members", _) => {}
                 _ => return false,
             }
@@ -193,12 +194,12 @@ impl Inspector {
         self.control.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the live state as JSON.
+    /// Returns `parts` of the live state as JSON.
     ///
     /// # Errors
     /// The agent is shutting down.
-    pub(crate) async fn inspect(&self) -> Result<Value, DataThreadStopped> {
-        let mut tree = self.cluster_state().await?;
+    pub(crate) async fn inspect(&self, parts: StateParts) -> Result<Value, DataThreadStopped> {
+        let mut tree = self.cluster_state(parts).await?;
         tree["version"] = json!(weft_common::version());
         tree["max_level"] = json!(Level::MAX);
         tree["repositories"] = json!(self.repositories);
@@ -210,13 +211,14 @@ impl Inspector {
         Ok(tree)
     }
 
-    async fn cluster_state(&self) -> Result<Value, DataThreadStopped> {
+    async fn cluster_state(&self, parts: StateParts) -> Result<Value, DataThreadStopped> {
         if !self.control().in_cluster {
             return Ok(json!({ "state": IN_NO_CLUSTER }));
         }
+        let has_health = parts.health;
         let serving = self.data.call(async move |state| {
             let data_plane = state.data_plane.borrow().clone();
-            Some(data_plane?.inspect().await)
+            Some(data_plane?.inspect(&parts).await)
         });
         let mut tree = serving.await?.unwrap_or_else(|| {
             // Persisted guests are reattached as soon as the agent serves, so they count as attached.
@@ -225,7 +227,7 @@ impl Inspector {
             json!({ "state": "starting", "guests": paths.collect::<BTreeMap<_, _>>() })
         });
         let sample = self.control().current_sample();
-        if let Some(sample) = sample {
+        if let Some(sample) = sample.filter(|_| has_health) {
             tree["health"] = json!(assess_agent(&sample.map, sample.node, &sample.report, unix_now()));
             tree["report"] = json!(sample.report);
         }

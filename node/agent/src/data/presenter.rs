@@ -249,7 +249,10 @@ impl Presenter {
 
     /// Returns the NQNs of the hosts and guests that are connected to each volume on this node. Forwarding nodes connect
     /// to the owner's subsystem, and are left out.
-    pub(super) fn connected_hosts(&self) -> BTreeMap<String, BTreeSet<Nqn>> {
+    pub(super) fn connected_hosts(
+        &self,
+        is_wanted: impl Fn(VolumeId) -> bool,
+    ) -> BTreeMap<String, BTreeSet<Nqn>> {
         let mut by_subsystem: BTreeMap<Nqn, BTreeSet<Nqn>> = BTreeMap::new();
         for association in self.registry.associations() {
             by_subsystem
@@ -260,6 +263,7 @@ impl Presenter {
         let volumes = self.volumes.borrow();
         volumes
             .iter()
+            .filter(|(id, _)| is_wanted(**id))
             .filter_map(|(id, presented)| Some((id.to_string(), by_subsystem.remove(&presented.subnqn)?)))
             .collect()
     }

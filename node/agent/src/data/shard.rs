@@ -213,9 +213,10 @@ impl Shard {
         self.presenter.filters(volume)
     }
 
-    /// Returns the live state of its volumes, and their connected hosts, as JSON objects by volume.
-    pub(super) fn inspect(&self) -> [serde_json::Value; 2] {
-        let mut volumes = self.ownership.inspect();
+    /// Returns the live state of its volumes among `wanted`, or of all, and their connected hosts, as JSON objects by volume.
+    pub(super) fn inspect(&self, wanted: Option<&BTreeSet<VolumeId>>) -> [serde_json::Value; 2] {
+        let is_wanted = |volume| wanted.is_none_or(|wanted| wanted.contains(&volume));
+        let mut volumes = self.ownership.inspect(is_wanted);
         for volume in volumes
             .as_object_mut()
             .into_iter()
@@ -223,6 +224,9 @@ impl Shard {
         {
             volume["thread"] = self.thread.index().into();
         }
-        [volumes, serde_json::json!(self.presenter.connected_hosts())]
+        [
+            volumes,
+            serde_json::json!(self.presenter.connected_hosts(is_wanted)),
+        ]
     }
 }

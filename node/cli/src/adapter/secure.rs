@@ -34,7 +34,7 @@ impl Session {
             );
             return Err(Failure::Error(Exit::Refused, message));
         }
-        if self.client.map().await?.security.is_open() {
+        if self.client.map_without_volumes().await?.security.is_open() {
             let message = "the cluster is open, so secrets protect nothing; run `weft security enable` first";
             return Err(Failure::Error(Exit::Refused, message.to_owned()));
         }

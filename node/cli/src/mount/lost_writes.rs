@@ -13,6 +13,7 @@ use weft_client::VolumeChange;
 use weft_host::{Host, mounts, page_cache, users};
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
+use weft_state::Scope;
 use weft_state::labels::LOST_WRITES;
 use weft_state::map::Volume;
 
@@ -54,7 +55,7 @@ impl Session {
     ) -> Result<()> {
         let file = note_file(connection, subnqn);
         note(&file)?;
-        let Ok(map) = self.client.map().await else {
+        let Ok(map) = self.client.map_of(&Scope::of_subsystem(subnqn)).await else {
             return Ok(());
         };
         let plain = plain_nqn(None)?;

@@ -15,6 +15,7 @@ use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
 use weft_proto::tcp::Digests;
 use weft_state::ClusterMap;
+use weft_state::Scope;
 
 use super::identity::name_in_use;
 use super::{
@@ -272,7 +273,7 @@ impl Session {
         }
         let MappingArgs { name, connection, .. } = &args.mapping;
         let host = connection.host()?;
-        let map = self.client.map().await?;
+        let map = self.client.map_with(name).await?;
         let wanted = subsystem_named(&map, name)?;
         let conflicts = conflicts(&host, &link, &wanted, args.replace)?;
         let plain = plain_nqn(saved.as_ref().map(|saved| &saved.target))?;
@@ -292,7 +293,7 @@ impl Session {
             self.client
                 .check_no_namesake(&map, &wanted.subnqn, &plain)
                 .await?;
-            self.client.check_served(&map, &wanted.subnqn).await?;
+            self.client.check_served(&wanted.subnqn).await?;
         }
         self.check_no_lost_writes(&map, &host, connection, &wanted.subnqn)
             .await?;
@@ -436,7 +437,7 @@ impl Session {
 
     /// Revokes the access of the hosts that `is_meant` selects to a subsystem, whatever name the subsystem has by now.
     async fn detach_hosts(&self, subnqn: &Nqn, is_meant: impl Fn(&Nqn) -> bool) -> weft_client::Result<()> {
-        let map = self.client.map().await?;
+        let map = self.client.map_of(&Scope::of_subsystem(subnqn)).await?;
         let Some(found) = subsystems(&map).find(|found| found.subnqn == *subnqn) else {
             return Ok(());
         };
@@ -464,7 +465,11 @@ impl Session {
     ) -> weft_client::Result<()> {
         if kept.is_none() {
             self.client
-                .check_no_namesake(&self.client.map().await?, subnqn, plain)
+                .check_no_namesake(
+                    &self.client.map_of(&Scope::of_subsystem(subnqn)).await?,
+                    subnqn,
+                    plain,
+                )
                 .await?;
         }
         self.detach_hosts(subnqn, |host| host.plain() == *plain && Some(host) != kept)
@@ -479,7 +484,7 @@ impl Session {
         plain: &Nqn,
         in_use: Option<&Nqn>,
     ) -> weft_client::Result<()> {
-        let map = self.client.map().await?;
+        let map = self.client.map_of(&Scope::of_subsystem(subnqn)).await?;
         if in_use.is_some_and(|own| !super::is_allowed(&map, subnqn, own)) {
             return Ok(());
         }
@@ -547,7 +552,7 @@ impl Session {
         let Some(subnqn) = subnqn_of(host, link)? else {
             return Ok(());
         };
-        if let Ok(map) = self.client.map().await
+        if let Ok(map) = self.client.map_of(&Scope::of_subsystem(&subnqn)).await
             && let Some(found) = subsystems(&map).find(|found| found.subnqn == subnqn)
         {
             ensure!(
@@ -563,7 +568,7 @@ impl Session {
 
     /// Revokes the access that a reboot, or an unmap that could not reach the cluster, has left.
     async fn detach_unmapped(&self, host: &Host, link: &Link, name: &str) -> Result<()> {
-        let map = self.client.map().await?;
+        let map = self.client.map_with(name).await?;
         let found = subsystem_named(&map, name)?;
         let _volume_lock = weft_host::lock_subsystem(&found.subnqn)?;
         if let Some(key) = host.name_of(&found.subnqn) {

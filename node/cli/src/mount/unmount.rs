@@ -7,6 +7,7 @@ use clap::Args;
 use serde_json::json;
 use weft_host::{Host, mounts};
 use weft_proto::nqn::Nqn;
+use weft_state::Scope;
 
 use super::identity::name_in_use;
 use super::{
@@ -119,7 +120,8 @@ impl Session {
     /// Revokes this machine's access to the subsystem of `mount`, or else to the volume `name`.
     async fn detach_unmounted(&self, host: &Host, mount: &Mount<'_>, name: &str) -> Result<()> {
         // By its NQN, since another volume may have the name by now.
-        let map = self.client.map().await?;
+        let scope = mount.subnqn.as_ref().map(Scope::of_subsystem);
+        let map = self.client.map_of(&scope.unwrap_or_default()).await?;
         let volume = map
             .existing_volumes()
             .find(|volume| Some(&volume.subnqn) == mount.subnqn.as_ref());
@@ -146,7 +148,7 @@ impl Session {
         let Some((subnqn, own)) = mount.subnqn.as_ref().zip(mount.in_use.as_ref()) else {
             return Ok(());
         };
-        let Ok(map) = self.client.map().await else {
+        let Ok(map) = self.client.map_of(&Scope::of_subsystem(subnqn)).await else {
             return Ok(());
         };
         ensure!(
@@ -164,7 +166,7 @@ impl Session {
         if is_saved || is_mounted_at(host, name, directory) {
             return Ok(name.to_owned());
         }
-        let map = self.client.map().await.ok();
+        let map = self.client.map_with(name).await.ok();
         let volume = map.as_ref().and_then(|map| map.volume_named(name));
         let local = volume.and_then(|volume| host.name_of(&volume.subnqn));
         Ok(local.unwrap_or_else(|| name.to_owned()))

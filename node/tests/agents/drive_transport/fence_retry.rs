@@ -4,11 +4,12 @@ use std::fs;
 
 use weft_node::local_cluster::Agents;
 
-use super::listed;
 use crate::common::{cluster, folder};
 
 fn registered(agents: &Agents, drive: &str) -> usize {
-    let registrations = listed(agents, drive)["registrations"].clone();
+    let registrations = crate::common::cluster_map(agents)
+        .map(|map| serde_json::json!(map.drive_named(drive).unwrap().registrations))
+        .unwrap_or_default();
     let states = registrations
         .as_object()
         .into_iter()

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{eventually, expect, json};
+use super::{eventually, expect};
 use crate::common::{cluster, folder, serves, volume_with};
 
 #[test]
@@ -15,12 +15,12 @@ fn a_pause_within_the_node_timeout_is_no_failure_and_three_crashes_are_flapping(
     volume_with(&agents, "v", "64MiB", "2+1");
     let owner = agents.owner("v").unwrap();
     let name = agents.list[owner].config.name.clone();
-    let epoch = json(&agents, "volume show v")["epoch"].clone();
+    let epoch = crate::common::stored_volume(&agents, "v").epoch;
     agents.pause(owner).unwrap();
     std::thread::sleep(Duration::from_secs(3));
     agents.resume(owner).unwrap();
     eventually(&agents, "health", 0, "");
-    assert!(!epoch.is_null() && json(&agents, "volume show v")["epoch"] == epoch);
+    assert_eq!(crate::common::stored_volume(&agents, "v").epoch, epoch);
 
     for _ in 0..3 {
         agents.kill(owner).unwrap();

@@ -26,7 +26,15 @@ fn nodes_are_drained_and_lost_and_the_volume_is_reencoded() {
         "is encoded as 2+1",
     );
     assert!(changed.contains("survive 1 failure instead of 2"), "{changed}");
-    assert_eq!(json(&agents, "volume show v")["geometry"]["m"], 1);
+    assert_eq!(
+        json(&agents, "volume show v")["info"]["ec"]
+            .as_str()
+            .unwrap()
+            .split_once('+')
+            .unwrap()
+            .1,
+        "1"
+    );
 
     drain_the_only_voter(&agents);
 
@@ -141,8 +149,8 @@ fn follower_with_drive(agents: &Agents) -> usize {
         .as_array()
         .unwrap()
         .iter()
-        .filter(|drive| drive["state"] == "online");
-    let mut homes = homes.map(|drive| agents.index_of(drive["domain"].as_str().unwrap()).unwrap());
+        .filter(|drive| drive["info"]["state"] == "online");
+    let mut homes = homes.map(|drive| agents.index_of(drive["info"]["node"].as_str().unwrap()).unwrap());
     homes.find(|index| *index != leader).unwrap()
 }
 
@@ -184,7 +192,7 @@ fn lose_the_leader_for_good(agents: &mut Agents) {
         "has ended",
     );
     eventually(agents, "health", 0, "health   ok");
-    assert_eq!(json(agents, "volume list")[0]["failures_to_spare"], 2);
+    assert_eq!(json(agents, "volume list")[0]["info"]["failures_to_spare"], 2);
 }
 
 fn drain_and_erase_a_drive(agents: &Agents) {

@@ -158,7 +158,7 @@ fn planned_restart(agents: &mut Agents) {
     expect(agents, "drive list", 0, "unreachable, maintenance");
     let shown = json(agents, "volume show v");
     assert_eq!(
-        (&shown["health"], &shown["failures_to_spare"]),
+        (&shown["info"]["health"], &shown["info"]["failures_to_spare"]),
         (&json!("critical"), &json!(0))
     );
     let status = expect(agents, "status", 0, "1 critical");

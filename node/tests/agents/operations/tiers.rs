@@ -269,7 +269,7 @@ fn a_fast_pool_that_fails_under_load_restarts_no_agent_and_reopens_no_other_volu
         expect(&agents, line, 0, "");
     }
     let subnqn = attach(&agents, "tiered");
-    let epoch = json(&agents, "volume show plain")["epoch"].clone();
+    let epoch = crate::common::stored_volume(&agents, "plain").epoch;
     let before = super::incarnations(&agents);
     on_host(async {
         let device = connect(&agents, &subnqn).await;
@@ -285,5 +285,5 @@ fn a_fast_pool_that_fails_under_load_restarts_no_agent_and_reopens_no_other_volu
         }
     });
     assert_eq!(super::incarnations(&agents)[..2], before[..2]);
-    assert!(!epoch.is_null() && json(&agents, "volume show plain")["epoch"] == epoch);
+    assert_eq!(crate::common::stored_volume(&agents, "plain").epoch, epoch);
 }

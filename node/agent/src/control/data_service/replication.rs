@@ -293,7 +293,7 @@ impl DataService {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()?;
-            let site = runtime.block_on(async { peer.client()?.site().await });
+            let site = runtime.block_on(async { peer.client()?.site(None).await });
             let site = site.map_err(|error| {
                 let mut status = Status::failed_precondition(format!("peer {name}: {}", error.message()));
                 if error.kind() != weft_client::ErrorKind::Unreachable {
