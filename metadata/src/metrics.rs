@@ -5,7 +5,7 @@ use std::time::Duration;
 use weft_proto::band::BandPurpose;
 use weft_proto::units::MIB;
 
-use weft_state::leader::Cause;
+use weft_state::events::Cause;
 use weft_state::reserve::PoolSpace;
 
 weft_proto::metrics! {

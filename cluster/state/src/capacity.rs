@@ -15,10 +15,10 @@ use weft_proto::units::MIB;
 
 use crate::ClusterState;
 use crate::admission::{FILL_ADMITTED, FILL_STATED, KEPT_FOR_HOSTS_DIVISOR, room_in};
-use crate::health::owner_report;
 use crate::map::{ClusterMap, Pool, Volume};
 use crate::model::Operation;
 use crate::report::Reports;
+use crate::report::owner_report;
 
 pub use forecast::Forecast;
 

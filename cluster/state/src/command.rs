@@ -5,6 +5,7 @@
 //! effect, the repetition gets the same reply.
 
 mod refusal;
+mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -20,15 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{DriveId, IncarnationId, NodeId, VolumeId};
 
-use crate::admission::SpaceCommand;
-use crate::command::DriveCommand;
-use crate::healing::HealCommand;
-use crate::leader::Cause;
-use crate::map::Origin;
 use crate::redundancy::VolumeHealth;
 use crate::replay::OldFeature;
-use crate::rule::PlacementCommand;
-use crate::salvage::SalvageCommand;
 use crate::security::shares::oldest_of_busiest;
 use crate::{ClusterMap, ClusterState, Command, Level, Refusal, Reply};
 
@@ -247,6 +240,26 @@ impl History {
     }
 }
 
+/// Why an incarnation is declared dead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Cause {
+    /// The session broke or never started, and the control port refuses connections, so the process has ended.
+    Refused,
+    /// No heartbeat arrived within the node timeout, or within the stall timeout if the kernel still accepted connections.
+    Silent,
+}
+
+impl Cause {
+    /// Returns the cause as a label value for metrics.
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Refused => "refused",
+            Self::Silent => "silent",
+        }
+    }
+}
+
 /// Who usually sends a command that can cause events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Sender {
@@ -257,68 +270,6 @@ pub enum Sender {
 }
 
 impl Command {
-    /// Returns who usually sends this command, or `None` if it is routine and stays out of the history.
-    #[must_use]
-    pub fn sender(&self) -> Option<Sender> {
-        match self {
-            Self::Init(_)
-            | Self::RecordRegistrations { .. }
-            | Self::RecordFenced { .. }
-            | Self::FinishDelete { .. }
-            | Self::GrantBands { .. }
-            | Self::ReturnBands { .. }
-            | Self::GrantReplacement { .. }
-            | Self::InstallReplacement { .. }
-            | Self::ReturnReplacement { .. }
-            | Self::PublishRoot { .. }
-            | Self::FinishTakeover { .. }
-            | Self::RaiseLevel { .. }
-            | Self::Tick { .. }
-            | Self::ScanSet(_)
-            | Self::SetFabricEndpoints { .. }
-            | Self::Placement(PlacementCommand::FinishSeparation { .. })
-            | Self::Space(SpaceCommand::SetStall { .. } | SpaceCommand::ReleaseBands { .. })
-            | Self::Record(_)
-            | Self::Drive(
-                DriveCommand::RecordWriteMark { .. }
-                | DriveCommand::CheckRecovery { .. }
-                | DriveCommand::CheckRebuild { .. },
-            )
-            | Self::StartScrub {
-                by: Origin::Automatic,
-                ..
-            }
-            | Self::Heal(HealCommand::RecordDriveErrors { .. } | HealCommand::ReleaseQuarantine { .. }) => {
-                None
-            }
-            Self::RecordScrub {
-                progress, finished, ..
-            } => (*finished || progress.unrepaired > 0).then_some(Sender::Cluster),
-            Self::AddNode(_)
-            | Self::UpdateNode { .. }
-            | Self::StartIncarnation { .. }
-            | Self::MarkDead { .. }
-            | Self::AddDrive(_)
-            | Self::SetDriveState { .. }
-            | Self::BeginTakeover { .. }
-            | Self::RequestMove { to: None, .. }
-            | Self::Handover { .. }
-            | Self::Surrender { .. }
-            | Self::Shutdown(crate::shutdown::ShutdownCommand::Resume { decided_on: Some(_) })
-            | Self::Salvage(SalvageCommand::Answer { .. } | SalvageCommand::RecordLoss { .. })
-            | Self::Drive(_)
-            | Self::Fitness(_)
-            | Self::Heal(_) => Some(Sender::Cluster),
-            Self::ConfirmWithdrawal { .. } => None,
-            Self::Recovery(command) => command.sender(),
-            Self::Security(command) => command.sender(),
-            Self::Service(command) => command.sender(),
-            Self::Batch(commands) => commands.iter().filter_map(Self::sender).max(),
-            Self::Consented(command) | Self::Authored(_, command) => command.sender(),
-            _ => Some(Sender::Operator),
-        }
-    }
-
     /// Wraps the command in a [`Record`] if the cluster's `level` has a history and there may be something to record.
     #[must_use]
     pub fn stamped(self, level: Level, stamp: Stamp) -> Self {

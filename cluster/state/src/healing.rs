@@ -18,7 +18,7 @@ use weft_proto::id::{DriveId, IncarnationId, NodeId};
 use crate::map::{Drive, DriveCondition, DriveHome, DriveState, Origin};
 use crate::{ClusterState, Refusal, Reply};
 
-pub use policy::{Policy, PolicySetting};
+pub use policy::{Policy, PolicySetting, SILENCE};
 pub use quarantine::{QUARANTINE_LISTED_MAX, QuarantinedChunk};
 pub use target::{DriveFill, Fills, emptiest_target};
 

@@ -24,6 +24,7 @@ mod tests;
 mod tiers;
 mod tolerance;
 mod volumes;
+pub mod voters;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -50,7 +51,6 @@ pub use tiers::TierStatus;
 use tolerance::Margins;
 pub use tolerance::Tolerance;
 use volumes::Volumes;
-pub(crate) use volumes::owner_report;
 
 /// The verdict on a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]

@@ -33,12 +33,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use weft_proto::id::{Epoch, IncarnationId, NodeId, VolumeId};
 
 use crate::Command;
+use crate::events::Cause;
 use crate::fitness::Fitness;
-use crate::healing::Policy;
+use crate::healing::{Policy, SILENCE};
 use crate::map::{
     ClusterMap, DomainLevel, Drive, DriveHome, IncarnationState, NodeState, Phase, Presentation, Volume,
 };
@@ -46,8 +46,6 @@ use crate::map::{
 use heard::Heard;
 use roster::Roster;
 
-/// The default and minimum [node timeout](crate::healing::Policy::node_timeout): five heartbeats.
-pub const SILENCE: Duration = Duration::from_millis(1000);
 /// The interval between the heartbeats of a session.
 pub const HEARTBEAT: Duration = Duration::from_millis(200);
 /// The time after which a decision is repeated if the map does not show its effect.
@@ -55,26 +53,6 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// The longest interval between decisions. It is well below the gap that [`LeaderCore::awake`] treats as a pause.
 const POLL: Duration = Duration::from_millis(200);
 const _: () = assert!(POLL.as_millis() * 2 < SILENCE.as_millis());
-
-/// Why an incarnation is declared dead.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Cause {
-    /// The session broke or never started, and the control port refuses connections, so the process has ended.
-    Refused,
-    /// No heartbeat arrived within the node timeout, or within the stall timeout if the kernel still accepted connections.
-    Silent,
-}
-
-impl Cause {
-    /// Returns the cause as a label value for metrics.
-    #[must_use]
-    pub fn label(self) -> &'static str {
-        match self {
-            Self::Refused => "refused",
-            Self::Silent => "silent",
-        }
-    }
-}
 
 /// The actions that the caller of `LeaderCore::decide` must carry out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

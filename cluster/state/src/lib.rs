@@ -74,7 +74,6 @@ pub mod stops;
 pub mod subsystems;
 pub mod tiers;
 pub mod time;
-pub mod voters;
 pub mod withdrawal;
 pub mod working_set;
 mod zones;

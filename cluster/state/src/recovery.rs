@@ -15,7 +15,6 @@ use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::DriveId;
 
 use crate::command::DriveCommand;
-use crate::events::Sender;
 use crate::replay::OldFeature;
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid};
 
@@ -35,16 +34,6 @@ pub enum RecoveryCommand {
     RestoreVolume(Box<RestoredVolume>),
     /// Restores further bands of restored volumes.
     RestoreBands(Vec<Band>),
-}
-
-impl RecoveryCommand {
-    pub(crate) fn sender(&self) -> Option<Sender> {
-        match self {
-            Self::CheckMarks(_) => Some(Sender::Cluster),
-            Self::RestoreCluster(_) | Self::RestoreVolume(_) => Some(Sender::Operator),
-            Self::RestoreBands(_) => None,
-        }
-    }
 }
 
 /// The evidence that the state is outdated.

@@ -12,6 +12,7 @@ use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, VolumeId};
 
 use crate::Level;
 use crate::fitness::Link;
+use crate::map::{Phase, Volume};
 use crate::redundancy::Redundancy;
 
 /// Longest interval between two reports of an agent.
@@ -400,4 +401,17 @@ pub enum Blocked {
     TooManyMissing,
     /// Live data of the band is damaged beyond repair.
     Damaged,
+}
+
+/// Returns the report of the agent that serves `volume`, and its part about the present epoch.
+pub(crate) fn owner_report<'a>(
+    volume: &Volume,
+    reports: &'a Reports,
+) -> Option<(&'a AgentReport, &'a VolumeReport)> {
+    let Phase::Serving { owner } = volume.phase else {
+        return None;
+    };
+    let agent = reports.get(&owner.node)?;
+    let report = agent.volumes.get(&volume.id)?;
+    (agent.incarnation == owner.incarnation && report.epoch == Some(owner.epoch)).then_some((agent, report))
 }

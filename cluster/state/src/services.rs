@@ -55,7 +55,6 @@ pub use snapshots::{
 };
 
 use crate::command::NewVolume;
-use crate::events::Sender;
 use crate::invariants::Violation;
 use crate::map::Volume;
 use crate::model::{GapCommand, Kind, Operation};
@@ -269,29 +268,6 @@ impl ServiceCommand {
             | Self::SetPoolCompression { .. }
             | Self::SetClusterKey { .. }
             | Self::CreateEncrypted { .. } => Acts::AsAdministrator,
-        }
-    }
-
-    /// Implements [`Command::sender`] for service commands.
-    pub(crate) fn sender(&self) -> Option<Sender> {
-        match self {
-            Self::HoldSnapshot { .. }
-            | Self::ConfirmSnapshot { .. }
-            | Self::ConfirmRevert { .. }
-            | Self::Rewrap { .. }
-            | Self::SetReservations { .. }
-            | Self::SetNodeFilters { .. }
-            | Self::ConfirmKey { .. } => None,
-            Self::CreateSnapshot(new) if new.schedule.is_some() => None,
-            Self::AbortSnapshot { .. } | Self::ConfirmFlatten { .. } | Self::Gap(_) => Some(Sender::Cluster),
-            Self::Hold(command) => command.sender(),
-            Self::Fill(command) => command.sender(),
-            Self::Dedup(command) => command.sender(),
-            Self::Replication(command) => command.sender(),
-            Self::Backup(
-                BackupCommand::Track { .. } | BackupCommand::Assign { .. } | BackupCommand::Record { .. },
-            ) => None,
-            _ => Some(Sender::Operator),
         }
     }
 }

@@ -17,8 +17,6 @@ use weft_proto::id::{IncarnationId, NodeId};
 
 use crate::map::{Drive, DriveHome, Node, NodeState};
 use crate::report::Reports;
-use crate::services::replication::ReplicationCommand;
-use crate::services::{FillCommand, HoldCommand, ServiceCommand};
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply};
 
 /// How long all servers must have been back, so that their agents have registered with each other's drives. Guessed.
@@ -90,30 +88,10 @@ impl ClusterMap {
     /// # Errors
     /// The cluster is shut down.
     pub fn check_not_shut_down(&self, command: &Command) -> Result<(), Refusal> {
-        match command {
-            _ if self.shutdown.is_none() => Ok(()),
-            Command::Batch(commands) => commands
-                .iter()
-                .try_for_each(|command| self.check_not_shut_down(command)),
-            Command::Consented(command) | Command::Authored(_, command) => self.check_not_shut_down(command),
-            Command::CreateVolume(_)
-            | Command::RequestMove { to: Some(_), .. }
-            | Command::Service(
-                ServiceCommand::CreateSnapshot { .. }
-                | ServiceCommand::Revert { .. }
-                | ServiceCommand::Clone { .. }
-                | ServiceCommand::CreateEncrypted { .. }
-                | ServiceCommand::Hold(HoldCommand::Add { .. })
-                | ServiceCommand::Fill(FillCommand::Begin { .. })
-                | ServiceCommand::Replication(
-                    ReplicationCommand::Add(_)
-                    | ReplicationCommand::Sync { .. }
-                    | ReplicationCommand::Demote { .. }
-                    | ReplicationCommand::Promote { .. }
-                    | ReplicationCommand::Take { .. },
-                ),
-            ) => self.check_running(),
-            _ => Ok(()),
+        if command.needs_served_volumes() {
+            self.check_running()
+        } else {
+            Ok(())
         }
     }
 

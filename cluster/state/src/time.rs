@@ -91,7 +91,10 @@ impl Command {
                     ServiceCommand::CreateSnapshot(new)
                     | ServiceCommand::Hold(HoldCommand::Create { new, .. }),
                 ) => new.at = time,
-                _ => {}
+                other => debug_assert!(
+                    !other.has_request_time(),
+                    "the table of commands has a time for {other:?}"
+                ),
             }
         }
     }

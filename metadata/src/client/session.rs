@@ -13,7 +13,8 @@ use tokio::time::Instant;
 use weft_proto::grpc::metadata as grpc;
 use weft_proto::id::IncarnationId;
 use weft_state::Level;
-use weft_state::leader::{HEARTBEAT, SILENCE};
+use weft_state::healing::SILENCE;
+use weft_state::leader::HEARTBEAT;
 
 use super::{MetadataClient, PAUSE, Stub, stub};
 

@@ -70,7 +70,7 @@ async fn large_cluster() -> (Vec<(TcpListener, String)>, MetadataClient) {
 /// Asserts that a session connects to all `members` before a new leader would declare it dead.
 async fn assert_session_asks(client: &MetadataClient, members: &[(TcpListener, String)]) {
     let begun = client.begin_session(IncarnationId(1));
-    let left = weft_state::leader::SILENCE - SESSION_SILENCE;
+    let left = weft_state::healing::SILENCE - SESSION_SILENCE;
     assert!(tokio::time::timeout(left, begun).await.is_err(), "all are silent");
     tokio::time::resume();
     for (member, address) in members {

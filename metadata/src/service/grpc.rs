@@ -17,9 +17,9 @@ use weft_proto::grpc::metadata as grpc;
 use weft_proto::id::IncarnationId;
 use weft_security::unix_now;
 use weft_state::events::Observation;
+use weft_state::health::voters::SYNC_MAX;
 use weft_state::map::node_of;
 use weft_state::report::AgentReport;
-use weft_state::voters::SYNC_MAX;
 use weft_state::{ClusterState, Command, Level, Refusal, Reply, Scope, propose};
 
 use super::addresses::Addresses;

@@ -5,10 +5,9 @@ use std::fmt::Display;
 
 use weft_proto::id::{NodeId, PoolId};
 
-use super::{Actor, Draft, Head, MoveCause, Stamp};
+use super::{Actor, Cause, Draft, Head, MoveCause, Stamp};
 use crate::classes::format_classes;
 use crate::journal::Journal;
-use crate::leader::Cause;
 use crate::map::{
     ClusterMap, Drive, DriveCondition, DriveHome, DriveState, Node, NodeState, Origin, Phase, Pool,
     Presentation, Volume,

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::leader::SILENCE;
 use crate::{Refusal, invalid};
+
+/// The default and minimum [node timeout](Policy::node_timeout): five heartbeats.
+pub const SILENCE: Duration = Duration::from_millis(1000);
 
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 

@@ -12,10 +12,10 @@ use super::fitness::first_fault;
 use super::outage::Outage;
 use crate::ClusterMap;
 use crate::fitness::{Link, Symptom};
+use crate::health::voters::{Impairment, impairment};
 use crate::map::{Node, NodeState};
 use crate::report::{AgentStatus, Reports};
 use crate::time::{Clocks, SKEW_SECONDS_MAX};
-use crate::voters::{Impairment, impairment};
 
 /// A data directory with less free space is full: the next snapshot or log segment may not fit. Guessed.
 const DATA_DIR_FULL_BYTES: u64 = 32 * MIB;

@@ -10,12 +10,12 @@ use weft_proto::units::{MIB, format_bytes};
 
 use super::check::{Code, Severity, list};
 use super::findings::Findings;
-use super::owner_report;
 use crate::admission::{RebuildRoom, bands_max};
 use crate::capacity::{PoolCapacity, default_fits, installed_domains, recommended_geometry};
 use crate::map::{Pool, Volume};
 use crate::model::Operation;
 use crate::report::Reports;
+use crate::report::owner_report;
 use crate::{ClusterMap, ClusterState};
 
 /// From here on a pool is nearly full, and compaction gets expensive.

@@ -671,7 +671,7 @@ fn a_voter_that_is_down_lags_or_cannot_persist_is_none_to_spare() {
     let faults: [(Code, Fault); 3] = [
         (Code::VoterDown, |c| c.kill(3)),
         (Code::VoterLagging, |c| {
-            c.raft.entries_behind = [(NodeId(3), crate::voters::ENTRIES_BEHIND_MAX + 1)].into()
+            c.raft.entries_behind = [(NodeId(3), voters::ENTRIES_BEHIND_MAX + 1)].into()
         }),
         (Code::RaftStopped, |c| {
             c.agent(3).agent.raft_error = Some("no space".into())

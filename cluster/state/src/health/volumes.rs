@@ -12,26 +12,13 @@ use super::dedup::store_damage_action;
 use super::findings::{Cause, Findings};
 use super::outage::recover_again;
 use super::{Margins, Recovery, Tolerance, VolumeStatus};
-use crate::map::{DomainLevel, Drive, NodeState, Origin, Phase, Pool, Volume};
+use crate::map::{DomainLevel, Drive, NodeState, Origin, Pool, Volume};
 use crate::redundancy::{Domains, Failures, MissingDrives, Redundancy, VolumeHealth};
-use crate::report::{AgentReport, Blocked, Reports, VolumeReport};
+use crate::report::{Blocked, Reports, VolumeReport, owner_report};
 use crate::{ClusterMap, ClusterState};
 
 const PARTIAL_SCRUB_ACTION: &str =
     "bring back or rebuild the missing drives; the scrub then continues by itself";
-
-/// Returns the report of the agent that serves `volume`, and its part about the present epoch.
-pub(crate) fn owner_report<'a>(
-    volume: &Volume,
-    reports: &'a Reports,
-) -> Option<(&'a AgentReport, &'a VolumeReport)> {
-    let Phase::Serving { owner } = volume.phase else {
-        return None;
-    };
-    let agent = reports.get(&owner.node)?;
-    let report = agent.volumes.get(&volume.id)?;
-    (agent.incarnation == owner.incarnation && report.epoch == Some(owner.epoch)).then_some((agent, report))
-}
 
 /// The assessment of several volumes.
 #[derive(Default)]

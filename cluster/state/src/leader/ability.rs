@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use weft_proto::band::Geometry;
 use weft_proto::id::{DriveId, NodeId};
 
-use crate::health::owner_report;
 use crate::map::{Drive, DriveHome, DriveState, Node, Pool, Volume};
 use crate::redundancy::VolumeHealth;
+use crate::report::owner_report;
 use crate::report::{AgentReport, Reports};
 use crate::{ClusterMap, ClusterState};
 

@@ -12,9 +12,9 @@ use std::time::Duration;
 use weft_proto::id::{Epoch, IncarnationId, NodeId, VolumeId};
 
 use super::ability::{Agent, has_handicap, is_served, successors};
-use crate::health::owner_report;
 use crate::map::Volume;
 use crate::report::Reports;
+use crate::report::owner_report;
 use crate::{ClusterState, Command};
 
 /// How long the reasons must hold. Agents do not notice a fault at the same moment.

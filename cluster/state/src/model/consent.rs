@@ -13,7 +13,6 @@ use weft_proto::id::{PoolId, VolumeId};
 use super::promise::Promises;
 use super::protection::Assessor;
 use super::{Operation, Strength};
-use crate::healing::HealCommand;
 use crate::invariants::Violation;
 use crate::map::{DriveState, Volume};
 use crate::replay::OldFeature;
@@ -41,29 +40,6 @@ impl fmt::Display for Lowering {
 }
 
 impl Command {
-    /// Whether `apply` checks this command for lowerings, and accepts it within [`Command::Consented`].
-    #[must_use]
-    pub fn may_lower_protection(&self) -> bool {
-        matches!(
-            self,
-            Self::SetGeometry { .. }
-                | Self::SetPoolGeometry { .. }
-                | Self::Heal(
-                    HealCommand::SetDraining { draining: true, .. }
-                        | HealCommand::SetNodeDraining { draining: true, .. }
-                )
-                | Self::Placement(
-                    PlacementCommand::SetRule { .. }
-                        | PlacementCommand::Tier(
-                            TierCommand::SetClasses { .. }
-                                | TierCommand::SetFastPool { .. }
-                                | TierCommand::MoveVolume { .. }
-                                | TierCommand::CancelMove { .. }
-                        )
-                )
-        )
-    }
-
     /// Adds an operator's consent to all lowerings, if the command can need that in a cluster with `map`.
     #[must_use]
     pub fn with_consent(self, map: &ClusterMap) -> Self {

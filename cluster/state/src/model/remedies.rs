@@ -12,9 +12,9 @@ use weft_proto::id::{PoolId, VolumeId};
 
 use super::promise::Promises;
 use super::{Cause, Closing, Gap, Operation, SourceRole, Strength};
-use crate::health::owner_report;
 use crate::map::{Pool, Volume, is_default};
 use crate::report::Reports;
+use crate::report::owner_report;
 use crate::services::{Obstacle, ServiceCommand};
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply};
 

@@ -12,7 +12,6 @@ use super::{
     TrustList,
 };
 use crate::command::NewNode;
-use crate::events::Sender;
 use crate::map::NodeState;
 use crate::map::{Node, host_part};
 use crate::model::Operation;
@@ -128,20 +127,6 @@ pub enum SecurityCommand {
         /// The volumes that the second site may replicate.
         volumes: BTreeSet<VolumeId>,
     },
-}
-
-impl SecurityCommand {
-    pub(crate) fn sender(&self) -> Option<Sender> {
-        match self {
-            // Nodes' certificates are renewed routinely, and such events would push other events out of the history.
-            Self::Certify {
-                subject: Subject::Node(_),
-                ..
-            }
-            | Self::SetAddresses { .. } => None,
-            _ => Some(Sender::Cluster),
-        }
-    }
 }
 
 impl ClusterState {

@@ -7,7 +7,6 @@ use weft_proto::id::VolumeId;
 
 use super::{Acts, Lease, ServiceCommand, WrappedKey, conflict};
 use crate::command::NewVolume;
-use crate::events::Sender;
 use crate::model::Kind;
 use crate::{ClusterState, Command, Refusal, Reply, invalid, names};
 
@@ -71,10 +70,6 @@ impl FillCommand {
             | Self::Resume { volume, .. }
             | Self::Finish { volume, .. } => Acts::OnVolumes(vec![*volume]),
         }
-    }
-
-    pub(super) fn sender(&self) -> Option<Sender> {
-        (!matches!(self, Self::Renew { .. } | Self::Resume { .. })).then_some(Sender::Operator)
     }
 }
 

@@ -7,7 +7,6 @@ use weft_message::{Reason, message};
 use weft_proto::id::{SnapshotId, VolumeId};
 
 use super::{Acts, Lease, NewSnapshot, Purpose, ServiceCommand, Snapshot, conflict};
-use crate::events::Sender;
 use crate::invariants::Violation;
 use crate::map::Volume;
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, names};
@@ -99,11 +98,6 @@ impl HoldCommand {
 
     pub(super) fn acts(&self) -> Acts {
         Acts::OnVolumes(self.volumes())
-    }
-
-    /// Scheduled backups would push all other events out of the history.
-    pub(super) fn sender(&self) -> Option<Sender> {
-        matches!(self, Self::Add { .. } | Self::Remove { .. }).then_some(Sender::Operator)
     }
 }
 

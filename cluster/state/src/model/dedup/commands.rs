@@ -11,7 +11,6 @@ use weft_proto::units::BLOCK_BYTES;
 
 use super::{Obstacle, PassResult, Sharing, Store};
 use crate::command::NewVolume;
-use crate::events::Sender;
 use crate::map::{Presentation, Volume};
 use crate::model::{Kind, Promises};
 use crate::services::{Acts, Base, ServiceCommand, Snapshot, conflict};
@@ -106,11 +105,6 @@ impl DedupCommand {
             | Self::Matched { volume, epoch, .. }
             | Self::Stalled { volume, epoch, .. } => Acts::AsOwner(volume, epoch),
         }
-    }
-
-    /// Periodic passes would push other events out of the history.
-    pub(crate) fn sender(&self) -> Option<Sender> {
-        matches!(self, Self::SetPool { .. }).then_some(Sender::Operator)
     }
 }
 

@@ -7,12 +7,12 @@ use weft_proto::id::SnapshotId;
 use weft_proto::space::Admission;
 
 use super::{DedupCommand, Store};
-use crate::health::owner_report;
 use crate::map::{Pool, Volume};
 use crate::model::Promises;
 use crate::redundancy::VolumeHealth;
 use crate::replay::OldFeature;
 use crate::report::Reports;
+use crate::report::owner_report;
 use crate::{ClusterMap, ClusterState, Command};
 
 /// The time between two passes.

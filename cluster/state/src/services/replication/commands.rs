@@ -8,7 +8,6 @@ use weft_proto::id::{ClusterId, NodeId, VolumeId};
 
 use super::{Cycle, PointId};
 use crate::command::NewVolume;
-use crate::events::Sender;
 use crate::labels::Labels;
 use crate::replay::OldFeature;
 use crate::services::{PartialQos, Qos, ServiceCommand, WrappedKey};
@@ -172,26 +171,6 @@ impl ReplicationCommand {
                 Feature::Doubts.level()
             }
             _ => OldFeature::Replication.level(),
-        }
-    }
-
-    /// Cycles would push all other events out of the history.
-    pub(in crate::services) fn sender(&self) -> Option<Sender> {
-        match self {
-            Self::Add(_)
-            | Self::Set { .. }
-            | Self::Demote { .. }
-            | Self::Promote { .. }
-            | Self::Remove { .. } => Some(Sender::Operator),
-            Self::Sync { .. }
-            | Self::Assign { .. }
-            | Self::Begin { .. }
-            | Self::Progress { .. }
-            | Self::Finish { .. }
-            | Self::Report { .. }
-            | Self::Take { .. }
-            | Self::Retire { .. }
-            | Self::Contest { .. } => None,
         }
     }
 }

@@ -10,9 +10,10 @@ use weft_common::data_thread::DataThreadStopped;
 use weft_common::supervisor;
 use weft_metadata::client::MetadataClient;
 use weft_rdma::Verbs;
-use weft_state::leader::{HEARTBEAT, SILENCE};
+use weft_state::healing::SILENCE;
+use weft_state::health::voters::SYNC_MAX;
+use weft_state::leader::HEARTBEAT;
 use weft_state::report::{AgentStatus, PendingSync, REPORT_INTERVAL};
-use weft_state::voters::SYNC_MAX;
 use weft_state::{ClusterMap, Level};
 
 use super::Inspector;
