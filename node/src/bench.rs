@@ -12,7 +12,7 @@ use weft_common::affinity;
 use weft_common::metrics::Recorder;
 use weft_state::Command;
 
-use crate::config::{EngineConfig, FabricConfig};
+use crate::config::{ApiConfig, EngineConfig, FabricConfig};
 use crate::local_cluster::{Agents, Options};
 
 /// The cache of the `memory` stage. Agents have no limit for one volume unless they are given one.
@@ -59,6 +59,7 @@ fn stage(stage: BenchStage) -> Option<Stage> {
         BenchStage::Cluster => Stage::Cluster,
         BenchStage::Space => Stage::Space,
         BenchStage::Memory => Stage::Memory,
+        BenchStage::Calls => Stage::Calls,
         BenchStage::Idle => Stage::Idle,
         BenchStage::Fabric => Stage::Fabric,
         BenchStage::Services => Stage::Services,
@@ -122,6 +123,14 @@ impl weft_bench::Agents for Agents {
     fn set_cache_limit(&mut self, mib: u32) -> anyhow::Result<()> {
         self.engine_mut().cache_mib = mib;
         Ok(())
+    }
+
+    fn enable_api(&mut self) {
+        self.set_api(ApiConfig::default());
+    }
+
+    fn api_address(&self) -> Option<SocketAddr> {
+        self.list.first()?.config.api_listen
     }
 
     fn run_command(&self, arguments: &[&str]) -> anyhow::Result<serde_json::Value> {

@@ -76,20 +76,18 @@ impl Drop for Observer {
 impl View {
     /// Whether node `name` owns a volume.
     pub(super) fn owns(&self, name: &str) -> bool {
-        let id = &named(&self.nodes, name)["id"];
-        entries(&self.volumes).any(|volume| owner(volume) == Some(id))
+        entries(&self.volumes).any(|volume| volume["owner"] == name)
     }
 
     /// What node `name` lacks to be in full service. The drives of node `removed` are not missed.
     pub(super) fn unsound(&self, name: &str, removed: Option<&str>) -> Option<String> {
         let own = named(&self.nodes, name);
-        if own["state"] != "Up" {
+        if own["state"] != "up" {
             return Some(format!("{name} is not up"));
         }
         for drive in entries(&self.drives) {
             let drive_name = &drive["name"];
-            // Of a node's drive it is the node.
-            let Some(domain) = drive["domain"].as_str() else {
+            let Some(domain) = drive["node"].as_str().or(drive["external"]["domain"].as_str()) else {
                 return Some(format!("nobody says where drive {drive_name} is"));
             };
             if removed == Some(domain) {
@@ -101,8 +99,8 @@ impl View {
             }
             // Both ways: the node on every drive, and everybody on the node's drive.
             for other in entries(&self.nodes).filter(|other| at_home || other["id"] == own["id"]) {
-                let incarnation = other["incarnation"].to_string();
-                if other["state"] == "Up" && drive["registrations"][incarnation.trim_matches('"')].is_null() {
+                let registered = drive["registered_nodes"].as_array();
+                if other["state"] == "up" && !registered.is_some_and(|nodes| nodes.contains(&other["name"])) {
                     return Some(format!(
                         "{} is not registered on drive {drive_name}",
                         other["name"]
@@ -115,12 +113,8 @@ impl View {
 
     /// The volumes that nobody serves.
     pub(super) fn unserved(&self) -> impl Iterator<Item = String> {
-        entries(&self.volumes).filter_map(|volume| {
-            let phase = &volume["phase"];
-            phase["Serving"]
-                .is_null()
-                .then(|| format!("volume {} is {phase}", volume["name"]))
-        })
+        let unserved = entries(&self.volumes).filter(|volume| volume["state"] != "serving");
+        unserved.map(|volume| format!("volume {} is {}", volume["name"], volume["state"]))
     }
 }
 
@@ -130,17 +124,11 @@ fn answer(question: &mut Command) -> Option<Json> {
 }
 
 fn entries(list: &Json) -> impl Iterator<Item = &Json> {
-    list.as_array().into_iter().flatten()
+    list.as_array().into_iter().flatten().map(|entry| &entry["info"])
 }
 
 fn named<'a>(list: &'a Json, name: &str) -> &'a Json {
     entries(list)
         .find(|entry| entry["name"] == name)
         .unwrap_or(&Json::Null)
-}
-
-/// The node that owns a volume, in whichever phase.
-fn owner(volume: &Json) -> Option<&Json> {
-    let phase = volume["phase"].as_object()?.values().next()?;
-    phase.get("owner").map(|owner| &owner["node"])
 }

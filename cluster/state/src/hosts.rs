@@ -194,7 +194,7 @@ impl ClusterMap {
         if self.is_confined_adapter(host) {
             return Err(invalid(
                 "host NQN",
-                &format!("{host} is reserved for an adapter's attachment"),
+                format!("{host} is reserved for an adapter's attachment"),
             ));
         }
         self.check_required_secret(host)

@@ -27,7 +27,7 @@ pub(crate) fn check(level: Level, field: &str, name: &str) -> Result<(), Refusal
         };
         return Err(invalid(
             field,
-            &format!("1 to {max} letters, digits, `-`, `_` or `.`"),
+            format!("1 to {max} letters, digits, `-`, `_` or `.`"),
         ));
     }
     if !level.has(OldFeature::LongNames) && name.len() > SHORT_NAME_BYTES_MAX {

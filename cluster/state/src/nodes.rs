@@ -147,7 +147,7 @@ impl ClusterState {
             let running = &node.control_address;
             return Err(invalid(
                 "control_address",
-                &format!("the node's agent still runs at {running}; stop it first"),
+                format!("the node's agent still runs at {running}; stop it first"),
             ));
         }
         let updated = Node {

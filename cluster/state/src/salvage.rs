@@ -185,7 +185,7 @@ impl Loss {
 
     fn check(&self) -> Result<(), Refusal> {
         if self.lost_ranges.len() > RANGES_MAX {
-            return Err(invalid("lost_ranges", &format!("at most {RANGES_MAX} ranges")));
+            return Err(invalid("lost_ranges", format!("at most {RANGES_MAX} ranges")));
         }
         Ok(())
     }
@@ -215,7 +215,7 @@ impl ClusterState {
                     .ordered()
                     .is_some_and(|ordered| request.drives.is_subset(&ordered.drives))
                 {
-                    return refuse(&format!("volume {} is being salvaged already", volume.name));
+                    return refuse(format!("volume {} is being salvaged already", volume.name));
                 }
                 (state.requests, state.pending) = (number, Some(request));
             }
@@ -244,7 +244,7 @@ impl ClusterState {
                 match &outcome {
                     Outcome::Done(loss) => loss.check()?,
                     Outcome::Failed(reason) if reason.len() > REASON_BYTES_MAX => {
-                        return Err(invalid("reason", &format!("at most {REASON_BYTES_MAX} bytes")));
+                        return Err(invalid("reason", format!("at most {REASON_BYTES_MAX} bytes")));
                     }
                     Outcome::Failed(_) => {}
                 }
@@ -323,7 +323,7 @@ impl ClusterState {
         };
         // Damage on working drives can block a takeover too.
         if drives.is_empty() && !matches!(volume.phase, Phase::Recovering { .. }) {
-            return refuse(&format!(
+            return refuse(format!(
                 "volume {name} needs no salvage: none of its bands misses more drives than it has parity shards"
             ));
         }
@@ -362,7 +362,7 @@ impl ClusterState {
                 .nodes
                 .get(&node)
                 .map_or_else(|| node.to_string(), |node| node.name.clone());
-            return refuse(&unfenced_message(&name));
+            return refuse(unfenced_message(&name));
         }
         Ok(SalvageRequest {
             dry_run: false,

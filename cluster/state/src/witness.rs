@@ -46,7 +46,7 @@ impl ClusterState {
             return Ok(Reply::Unchanged);
         }
         if let Some(obstacle) = self.obstacle_to_witness(id).filter(|_| witness) {
-            return Err(invalid("witness", &format!("node {} {obstacle}", node.name)));
+            return Err(invalid("witness", format!("node {} {obstacle}", node.name)));
         }
         self.map.nodes.entry(id).and_modify(|node| node.witness = witness);
         Ok(self.reply_to_change(true))

@@ -189,7 +189,7 @@ impl<'a> Plan<'a> {
             let steps = self.steps.iter().filter(|step| step.outcome == outcome);
             let settings: Vec<_> = steps.map(|step| step.setting).collect();
             if !settings.is_empty() {
-                error = error.with_detail(&format!("{label}: {}", settings.join(", ")));
+                error = error.with_detail(format!("{label}: {}", settings.join(", ")));
             }
         }
         error

@@ -128,7 +128,7 @@ impl<'a> Import<'a> {
             .iter()
             .find(|(magic, _)| !self.image.force && head.starts_with(magic))
         {
-            return Err(self.refused(&format!(
+            return Err(self.refused(format!(
                 "is a {format} file; make it raw with `qemu-img convert -O raw`"
             )));
         }

@@ -26,12 +26,17 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause between two runs of the command that only check whether the keys are still there. A key service logs each.
 const COMMAND_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The IDs of the keys that a load has found, or why it failed.
+type Loaded = Result<Vec<String>, String>;
+
 /// Shared by the control runtime and the data thread.
 pub(crate) struct ClusterKeys {
     config: EncryptionConfig,
     known: Mutex<Known>,
     /// Held during a load, so that only one command runs. It has the start and the result of the last load.
-    loading: Mutex<Option<(Instant, Result<Vec<String>, String>)>>,
+    loading: Mutex<Option<(Instant, Loaded)>>,
+    /// Held by the one call that may wait for `loading`.
+    turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Default)]
@@ -53,6 +58,7 @@ impl ClusterKeys {
             config,
             known: Mutex::default(),
             loading: Mutex::default(),
+            turn: Arc::default(),
         });
         keys.reload_after(RELOAD_INTERVAL);
         keys
@@ -132,7 +138,17 @@ impl ClusterKeys {
     /// # Errors
     /// There is no source, or it cannot be read. The keys of a file count even if the command fails.
     pub(crate) fn load(&self) -> anyhow::Result<Vec<String>> {
-        let asked_at = Instant::now();
+        self.load_after(Instant::now())
+    }
+
+    /// As [`Self::load`], for a call. Calls that wait take no thread, so any number of them leaves room for other calls.
+    pub(crate) async fn load_in_turn(self: &Arc<Self>) -> anyhow::Result<Vec<String>> {
+        let (keys, asked_at) = (Arc::clone(self), Instant::now());
+        let turn = Arc::clone(&self.turn).lock_owned().await;
+        tokio::task::spawn_blocking(move || (keys.load_after(asked_at), turn).0).await?
+    }
+
+    fn load_after(&self, asked_at: Instant) -> anyhow::Result<Vec<String>> {
         let mut last = self.loading.lock().unwrap_or_else(PoisonError::into_inner);
         // All callers that have waited for one load share the next, so a queue of them delays none.
         let (_, loaded) = match last.take().filter(|(started_at, _)| *started_at > asked_at) {
@@ -234,6 +250,17 @@ mod tests {
             key_file: None,
             key_command: ["sh", "-c", script].map(str::to_owned).into(),
         })
+    }
+
+    #[tokio::test]
+    async fn calls_that_wait_share_one_run_of_the_command() {
+        let folder = tempfile::tempdir().unwrap();
+        let runs = folder.path().join("runs");
+        let keys = of_command(&format!("echo >> {}; echo {}", runs.display(), "ab".repeat(32)));
+        let loads = futures_util::future::join_all((0..60).map(|_| keys.load_in_turn())).await;
+        assert!(loads.iter().all(|ids| ids.as_ref().unwrap().len() == 1));
+        // One run is that of the start, and the first call may begin one before the others arrive.
+        assert!(std::fs::read(runs).unwrap().len() <= 3);
     }
 
     #[test]

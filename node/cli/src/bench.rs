@@ -93,6 +93,8 @@ pub enum BenchStage {
     Steady,
     /// A volume with a fast tier before QLC or HDDs, on model drives in simulated time. This stage runs only by name.
     Tiers,
+    /// Calls on one volume among 2,000, by command, REST and CSI. This stage runs only by name.
+    Calls,
 }
 
 impl Session {

@@ -14,7 +14,7 @@ use crate::security::create_credential;
 
 /// Connects to `volume` through the first node as `host`, without a secret.
 fn connect_as(agents: &Agents, volume: &str, host: &Value) -> Result<(), ConnectError> {
-    let subnqn = run(agents, &format!("volume show {volume}"))["subnqn"].clone();
+    let subnqn = run(agents, &format!("volume show {volume}"))["info"]["subnqn"].clone();
     let mut options = path_options(
         agents.list[0].config.nvme_listen,
         &subnqn.as_str().unwrap().parse().unwrap(),

@@ -301,7 +301,7 @@ fn what_the_cluster_cannot_hold_is_refused_and_it_says_what_would_fit() {
     let (code, sentence) = refuse(&["volume", "create", "v", "--size", "64MiB", "--ec", "4+2"]);
     assert_eq!(code, Some(4), "{sentence}");
     assert!(
-        sentence.contains("needs 6 servers with drives, and there are 3: add some, or say --ec 2+1"),
+        sentence.contains("needs 6 servers with drives, and there are 3: add some, or say `--ec 2+1`"),
         "{sentence}"
     );
     let (code, sentence) = refuse(&["volume", "create", "v", "--size", "1024TiB", "--ec", "1+2"]);

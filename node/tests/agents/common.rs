@@ -308,6 +308,6 @@ pub(crate) fn write_keys(file: &Path, text: impl AsRef<[u8]>) {
 }
 
 /// Returns what the cluster has stored about a volume.
-pub fn stored_volume(agents: &Agents, name: &str) -> weft_state::map::Volume {
+pub(crate) fn stored_volume(agents: &Agents, name: &str) -> weft_state::map::Volume {
     cluster_map(agents).unwrap().volume_named(name).unwrap().clone()
 }

@@ -95,7 +95,12 @@ fn a_cluster_is_examined_through_one_agent_and_only_by_an_administrator() {
     let folder = folder();
     let mut agents = secure_cluster(folder.path(), 3, 66);
     let reader = create_credential(&agents, "reader", &["--role", "read-only"]);
-    expect_refusal(&agents, &format!("--credential {reader} doctor"), 4, "Examine");
+    expect_refusal(
+        &agents,
+        &format!("--credential {reader} doctor"),
+        4,
+        "(`weft doctor`)",
+    );
     fs::write(folder.path().join("n2/agent.toml"), "nmae = 1").unwrap();
     agents.kill(2).unwrap();
     let findings = doctor(

@@ -194,7 +194,7 @@ fn a_block_device_is_found_by_its_label_and_an_older_copy_is_left_alone() {
         symlink(&blank_device.0, &link).unwrap();
     });
     wait_for_health(&agents, "an older copy of drive n1-drive1");
-    assert_eq!(run(&agents, "drive show n1-drive1")["status"], "offline");
+    assert_eq!(run(&agents, "drive show n1-drive1")["info"]["state"], "offline");
 
     let returned = Loop::of(&original);
     wait_for_device(&agents, "n1-drive1", &returned.0);

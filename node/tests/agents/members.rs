@@ -400,7 +400,7 @@ fn init_and_join_can_be_repeated_for_the_same_cluster_only() {
         let renamed = refusal(ours.weft(&init("other")).unwrap());
         assert!(renamed.contains("cluster `local`, not of `other`"), "{renamed}");
         let foreign = refusal(theirs.weft(&["join", "--agent", address]).unwrap());
-        assert!(foreign.contains("--cluster names another one"), "{foreign}");
+        assert!(foreign.contains("the request is for another one"), "{foreign}");
     }
     assert_eq!(identities(), before);
     assert!(online(&ours, 2));

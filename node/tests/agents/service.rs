@@ -252,7 +252,7 @@ fn a_mount_is_known_by_its_volume_and_not_by_a_name() {
     run(&agents, "volume rename db old");
     run(&agents, "volume rename new db");
     let hosts = |volume| {
-        run(&agents, &format!("volume show {volume}"))["allowed_hosts"]
+        run(&agents, &format!("volume show {volume}"))["info"]["allowed_hosts"]
             .as_array()
             .unwrap()
             .len()

@@ -48,6 +48,12 @@ pub trait Agents {
     fn set_cache_limit(&mut self, mib: u32) -> anyhow::Result<()> {
         anyhow::bail!("these agents cannot limit their caches to {mib} MiB")
     }
+    /// Has the agents serve the REST API. Call it before [`Self::add`].
+    fn enable_api(&mut self) {}
+    /// Returns the address of the first agent's REST API.
+    fn api_address(&self) -> Option<SocketAddr> {
+        None
+    }
     /// Runs `weft --json` with `arguments` on the cluster, and returns what it prints.
     fn run_command(&self, arguments: &[&str]) -> anyhow::Result<serde_json::Value> {
         anyhow::bail!("these agents cannot run `weft {}`", arguments.join(" "))

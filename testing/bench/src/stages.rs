@@ -3,6 +3,7 @@
 mod adapter;
 pub(crate) mod against;
 pub(crate) mod agents;
+mod calls;
 mod cluster;
 mod drive;
 mod engine;
@@ -61,6 +62,8 @@ pub enum Stage {
     Steady,
     /// A volume with a fast tier, on model drives. It runs only by name.
     Tiers,
+    /// Calls on one volume among many, by command, REST and CSI. It runs only by name.
+    Calls,
 }
 
 impl Stage {
@@ -100,6 +103,7 @@ impl Stage {
             Self::Scale => scale::run(plan, output),
             Self::Steady => steady::run(node, None, plan, output),
             Self::Tiers => tiers::run(plan, output),
+            Self::Calls => calls::run(node, plan, output),
             Self::Idle => idle::run(node, plan, output),
         }
     }

@@ -1,6 +1,8 @@
 //! The layers of `cluster/state`. Only the state machine is replayed from stored logs, so it must not depend on the
 //! leader's policies or on health, which may change freely. Its tests may use both.
 
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
 use std::fs;
 use std::path::{Path, PathBuf};
 

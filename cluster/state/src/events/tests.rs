@@ -3,8 +3,8 @@
 use weft_proto::id::StripeNumber;
 
 use super::*;
-use crate::healing::PolicySetting;
-use crate::map::{DriveCondition, DriveState};
+use crate::healing::{HealCommand, PolicySetting};
+use crate::map::{DriveCondition, DriveState, Origin};
 use crate::redundancy::VolumeHealth;
 use crate::report::{AgentReport, Reports, VolumeReport};
 use crate::scrub::ScrubProgress;

@@ -60,7 +60,7 @@ pub(super) fn check(map: &ClusterMap, reports: &Reports, found: &mut Findings) {
                         Severity::Warning,
                         &subject,
                         &detail,
-                        &first.advice(&to.name),
+                        first.advice(&to.name),
                     )
                     .because([Code::NodeUnreachable, Code::NodeDown].map(|code| (code, to.name.clone())));
             }

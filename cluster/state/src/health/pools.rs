@@ -68,17 +68,17 @@ fn check_capacity(
     };
     if capacity.full {
         let detail = format!("{} stored{guaranteed}", format_bytes(capacity.stored_bytes));
-        found.add(Code::PoolFull, Severity::Error, name, &detail, &advice());
+        found.add(Code::PoolFull, Severity::Error, name, &detail, advice());
     } else if capacity.used_percent >= NEARLY_FULL_PERCENT {
         let detail = format!(
             "{} % used, {} left{guaranteed}",
             capacity.used_percent,
             format_bytes(capacity.free_bytes)
         );
-        found.add(Code::PoolNearlyFull, Severity::Warning, name, &detail, &advice());
+        found.add(Code::PoolNearlyFull, Severity::Warning, name, &detail, advice());
     }
     if pool.pressure.stall == Stall::Waiting {
-        found.add(Code::WritesWaitForSpace, Severity::Warning, name, "", &advice());
+        found.add(Code::WritesWaitForSpace, Severity::Warning, name, "", advice());
     }
     // With too few domains in service there is no capacity to compare with.
     let is_writable = capacity.free_bytes > 0 || capacity.used_percent > 0;
@@ -168,7 +168,7 @@ fn check_failures(
         ))
     };
     if let Some(detail) = excess(capacity.degraded_bytes, "on the drives in service") {
-        let finding = found.add(Code::OutageCapacity, Severity::Warning, name, &detail, &advice());
+        let finding = found.add(Code::OutageCapacity, Severity::Warning, name, &detail, advice());
         return finding.because(map.causes_of_outage(pool));
     }
     let accept = || {
@@ -186,7 +186,7 @@ fn check_failures(
         found.add(Code::NoSpareDomain, Severity::Note, name, "", &action);
     }
     if let Some(detail) = excess(capacity.rebuildable_bytes, "after a rebuild") {
-        found.add(Code::RebuildRoomUsed, Severity::Warning, name, &detail, &accept());
+        found.add(Code::RebuildRoomUsed, Severity::Warning, name, &detail, accept());
     } else if let Some(detail) = excess(
         capacity.outage_bytes,
         &format!("while a {} is down", pool.limited_level()),
@@ -198,7 +198,7 @@ fn check_failures(
         };
         found.add(Code::OutageCapacity, severity, name, &detail, &action);
     } else if let Some(detail) = excess(capacity.worst_outage_bytes, "after the worst tolerated failures") {
-        found.add(Code::OutageCapacity, Severity::Note, name, &detail, &advice());
+        found.add(Code::OutageCapacity, Severity::Note, name, &detail, advice());
     }
 }
 

@@ -236,7 +236,7 @@ pub(super) fn check_gaps(
                 severity,
                 &volume.name,
                 &detail,
-                &gap.advice(volume),
+                gap.advice(volume),
             );
         }
     }

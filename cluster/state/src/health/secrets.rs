@@ -126,7 +126,7 @@ fn check_hosts(map: &ClusterMap, found: &mut Findings) {
             Severity::Warning,
             &host.to_string(),
             "",
-            &map.how_to_secure(host),
+            map.how_to_secure(host),
         );
     }
     let mut listed = BTreeSet::new();

@@ -592,7 +592,7 @@ impl Assessed<'_> {
             Severity::Warning,
             name,
             &format_bytes(loss.lost_bytes),
-            &self.volume.repair_of_replica().unwrap_or_else(|| {
+            self.volume.repair_of_replica().unwrap_or_else(|| {
                 message!("`weft volume show {name}` lists the lost ranges; rewrite those ranges from a backup, or trim them")
             }),
         );

@@ -489,7 +489,7 @@ impl ClusterState {
         if self.map.host_kind(host) != HostKind::Network {
             return Err(invalid(
                 "host NQN",
-                &format!("{host} is reserved for a guest or an adapter's attachment"),
+                format!("{host} is reserved for a guest or an adapter's attachment"),
             ));
         }
         match proof {

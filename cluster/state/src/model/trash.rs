@@ -59,7 +59,7 @@ impl ClusterState {
         if seconds > PERIOD_SECONDS_MAX {
             return Err(invalid(
                 "period",
-                &format!("{} is more than 366d", format_interval(seconds)),
+                format!("{} is more than 366d", format_interval(seconds)),
             ));
         }
         let pool = self.map.pools.get_mut(&id).ok_or(Refusal::NoSuchPool(id))?;

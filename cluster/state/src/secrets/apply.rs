@@ -77,7 +77,7 @@ impl Entry {
     }
 
     fn change(&mut self, holder: &Holder, change: SecretChange) -> Result<(), Refusal> {
-        let refuse = |reason: String| Err(invalid("secrets", &format!("{holder} {reason}")));
+        let refuse = |reason: String| Err(invalid("secrets", format!("{holder} {reason}")));
         match change {
             SecretChange::Set {
                 secrets,

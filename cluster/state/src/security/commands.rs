@@ -393,7 +393,7 @@ impl ClusterState {
         if !(1..=REPLICATED_MAX).contains(&volumes.len()) {
             return Err(invalid(
                 "volumes",
-                &format!("1 to {REPLICATED_MAX} for one credential"),
+                format!("1 to {REPLICATED_MAX} for one credential"),
             ));
         }
         volumes
@@ -495,7 +495,7 @@ impl TrustList {
         if addresses.len() > ADDRESSES_MAX || !addresses.iter().all(|address| is_certifiable(address)) {
             return Err(invalid(
                 "addresses",
-                &format!("at most {ADDRESSES_MAX} IP addresses or host names"),
+                format!("at most {ADDRESSES_MAX} IP addresses or host names"),
             ));
         }
         if self.addresses.insert(node, addresses.clone()) != Some(addresses) {
@@ -592,7 +592,7 @@ pub fn check_lifetime(seconds: u64) -> Result<(), Refusal> {
         true => Ok(()),
         false => Err(invalid(
             "lifetime",
-            &format!("{seconds} s; expected 3 s to 3650 days"),
+            format!("{seconds} s; expected 3 s to 3650 days"),
         )),
     }
 }

@@ -87,7 +87,7 @@ impl ClusterState {
         if filters.len() > filter::NODE_FILTERS_MAX {
             return Err(invalid(
                 "filters",
-                &format!("at most {}", filter::NODE_FILTERS_MAX),
+                format!("at most {}", filter::NODE_FILTERS_MAX),
             ));
         }
         let node = self.map.nodes.get_mut(&id).ok_or(Refusal::NoSuchNode(id))?;

@@ -50,7 +50,7 @@ impl Qos {
     pub fn check(&self) -> Result<(), Refusal> {
         let check = |field, value: u64, range: RangeInclusive<u64>, allowed| match range.contains(&value) {
             true => Ok(()),
-            false => Err(invalid(field, &format!("{value} is not {allowed}"))),
+            false => Err(invalid(field, format!("{value} is not {allowed}"))),
         };
         if self.max_iops > 0 {
             check(

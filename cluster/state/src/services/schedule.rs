@@ -55,7 +55,7 @@ pub(crate) fn check_interval(every: u64) -> Result<(), Refusal> {
     if !INTERVAL_SECONDS.contains(&every) {
         return Err(invalid(
             "interval",
-            &format!("{} is not from 5s to 366d", format_interval(every)),
+            format!("{} is not from 5s to 366d", format_interval(every)),
         ));
     }
     Ok(())
@@ -66,7 +66,7 @@ pub(super) fn check_schedule(every: u64, keep: u32) -> Result<(), Refusal> {
     if keep > Schedule::KEEP_MAX {
         return Err(invalid(
             "number to keep",
-            &format!("{keep} is not from 1 to {}", Schedule::KEEP_MAX),
+            format!("{keep} is not from 1 to {}", Schedule::KEEP_MAX),
         ));
     }
     Ok(())

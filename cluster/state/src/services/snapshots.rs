@@ -146,7 +146,7 @@ impl ClusterState {
         if uuids.len() > GROUP_VOLUMES_MAX {
             return Err(invalid(
                 "volumes",
-                &format!("at most {GROUP_VOLUMES_MAX} in a group"),
+                format!("at most {GROUP_VOLUMES_MAX} in a group"),
             ));
         }
         // A known UUID means a repeated request. UUIDs also form NQNs, so no two snapshots may share one.

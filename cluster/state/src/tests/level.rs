@@ -111,7 +111,8 @@ fn an_old_agent_neither_joins_nor_starts_after_the_raise() {
 #[test]
 fn a_command_of_a_higher_level_is_refused_with_the_way_out() {
     let mut cluster = cluster();
-    let refusal = cluster.refuse(SET_CONSTANT).to_string();
+    let refusal = weft_message::Message::from(cluster.refuse(SET_CONSTANT));
+    let refusal = refusal.as_str();
     assert!(
         refusal.contains("level 1") && refusal.contains("`weft upgrade finish`"),
         "{refusal}"

@@ -177,7 +177,7 @@ fn an_agent_that_replies_only_at_a_new_address_leads_to_the_advice_to_join() {
     let NoLeader { error, health } = NoLeader::new(&["10.1.0.1:1".to_owned()], &survey);
     for advice in [error.hint().unwrap().as_str(), &health.checks[1].action] {
         assert!(
-            advice.contains("weft --cluster 10.1.0.1:1 join --agent"),
+            advice.contains("weft join --cluster 10.1.0.1:1 --agent"),
             "{advice}"
         );
     }

@@ -185,12 +185,6 @@ impl DataService {
             "read a volume that it does not back up",
         )
     }
-
-    async fn load_keys(&self) -> Result<anyhow::Result<Vec<String>>, Status> {
-        let (permit, keys) = (self.admit()?, Arc::clone(&self.keys));
-        let loaded = tokio::task::spawn_blocking(move || (keys.load(), permit).0);
-        loaded.await.map_err(|error| Status::internal(error.to_string()))
-    }
 }
 
 fn snapshot(id: u64) -> Option<SnapshotId> {
@@ -541,7 +535,7 @@ impl Data for DataService {
     }
 
     async fn list_keys(&self, _: Request<ListKeysRequest>) -> Result<Response<ListKeysReply>, Status> {
-        let (ids, error) = match self.load_keys().await? {
+        let (ids, error) = match self.keys.load_in_turn().await {
             Ok(ids) => (ids, String::new()),
             Err(error) => (Vec::new(), format!("{error:#}")),
         };
@@ -564,7 +558,7 @@ impl Data for DataService {
             .map_err(|_| Status::invalid_argument("a UUID has 16 bytes"))?;
         let mut key = self.keys.get(&request.cluster_key);
         if key.is_none() {
-            let ids = self.load_keys().await?;
+            let ids = self.keys.load_in_turn().await;
             let ids = ids.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
             let id = ids
                 .iter()

@@ -8,7 +8,7 @@ fn field(list: &Value, name: &str) -> Vec<Value> {
     list.as_array()
         .unwrap()
         .iter()
-        .map(|item| item[name].clone())
+        .map(|item| item.get("info").unwrap_or(item)[name].clone())
         .collect()
 }
 

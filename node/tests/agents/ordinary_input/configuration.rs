@@ -109,7 +109,7 @@ fn an_agent_serves_under_advertised_names_and_finds_its_data() {
     let attached = run(&format!("volume attach v --host {HOSTNQN}"));
     let line = attached["connect"][0].as_str().unwrap();
     assert!(line.contains(&format!("-a 127.0.0.2 -s {nvme} ")), "{line}");
-    ask("volume show v", &|volume| volume["state"] == "serving");
+    ask("volume show v", &|volume| volume["info"]["state"] == "serving");
     let address = SocketAddr::from(([127, 0, 0, 1], discovery));
     let host = path_options(address, &SUBNQN.parse().unwrap()).host;
     let entries = on_host(weft_initiator::discover(address, host)).unwrap();

@@ -86,7 +86,7 @@ impl ClusterState {
         if members >= GROUP_VOLUMES_MAX {
             return Err(invalid(
                 "volumes",
-                &format!("at most {GROUP_VOLUMES_MAX} in a group"),
+                format!("at most {GROUP_VOLUMES_MAX} in a group"),
             ));
         }
         Ok(())
