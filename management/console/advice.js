@@ -65,7 +65,7 @@ export function advice(parts) {
   const clauses = [{ separator: "", parts: [] }];
   for (const part of parts) {
     if (part.separator) clauses.push({ separator: part.separator, parts: [] });
-    else clauses[clauses.length - 1].parts.push(part);
+    else clauses.at(-1)?.parts.push(part);
   }
   const kept = clauses.filter((clause) => !clause.parts.some((part) => part.option || part.options));
   return kept.flatMap((clause, index) => [

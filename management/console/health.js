@@ -54,7 +54,7 @@ function filterOf({ code }) {
 /** @param {Check} check @returns {HTMLElement[]} */
 function statement(check) {
   const noun = SUBJECTS.find(([, codes]) => codes.test(check.code))?.[0];
-  const named = check.details.map((detail, index) => ({ name: check.subjects[index], detail }));
+  const named = check.details.map((detail, index) => ({ name: check.subjects[index] ?? "", detail }));
   if (!noun || named.length === 0) return [span(...prose(check.message))];
   /** @param {number} shown */
   const more = (shown) => shown < check.count && ` and ${count(check.count - shown)} more`;
