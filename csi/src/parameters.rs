@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use weft_client::values::{Qos, labels};
-use weft_client::{ExtraOptions, QosChange, VolumeChange, VolumeOptions, VolumeRecord, parse, validate};
+use weft_client::{QosChange, VolumeChange, VolumeOptions, VolumeRecord, parse, validate};
 use weft_proto::compression::Compression;
 
 use crate::request::{Result, invalid};
@@ -123,8 +123,8 @@ impl Parameters {
             "burstMs" => self.qos.burst_ms = Some(plain(value, "a number")?),
             "weight" => self.qos.weight = Some(plain(value, "a number")?),
             _ => {
-                return options.extra.set(key, value).unwrap_or_else(|| {
-                    let known = [&FIXED, ExtraOptions::PARAMETERS, &MUTABLE].concat();
+                return options.set(key, value).unwrap_or_else(|| {
+                    let known = [&FIXED, VolumeOptions::PARAMETERS, &MUTABLE].concat();
                     Err(format!("it is unknown; use {}", known.join(", ")))
                 });
             }

@@ -186,28 +186,32 @@ pub(crate) async fn create(
         }
         None => VolumeSpec::new(name, 0),
     };
-    spec.apply(&parameters.options);
+    spec.options.overlay(&parameters.options);
     if parameters.options.geometry.is_none() && source.is_some() {
         client.raise_to_pool_parity(&mut spec).await.map_err(status)?;
     }
     if existing.is_some() {
         // An operator may have changed them since the first request.
-        spec.labels.clear();
+        spec.options.labels.clear();
     } else {
-        spec.labels.extend(claim_labels(&request.parameters));
+        spec.options.labels.extend(claim_labels(&request.parameters));
     }
     // A file system or a partition table on the source depends on its block size.
-    spec.block_bytes = parameters
-        .block_bytes
-        .filter(|_| source.is_none())
-        .unwrap_or(spec.block_bytes);
-    spec.size_bytes = match existing
-        .map(|volume| volume.size_bytes)
-        .filter(|size| requested.0.contains(size))
-    {
-        Some(size) => size,
-        None => sizes.smallest(spec.size_bytes)?,
-    };
+    spec.options.block_bytes = Some(
+        parameters
+            .block_bytes
+            .filter(|_| source.is_none())
+            .unwrap_or(spec.block_bytes()),
+    );
+    spec.options.size_bytes = Some(
+        match existing
+            .map(|volume| volume.size_bytes)
+            .filter(|size| requested.0.contains(size))
+        {
+            Some(size) => size,
+            None => sizes.smallest(spec.size_bytes())?,
+        },
+    );
     let ensured = match &source {
         Some((volume, snapshot)) => client.clone_volume_if_not_exists(volume, snapshot, &spec).await,
         None => client.create_volume_if_not_exists(&spec).await,
@@ -229,7 +233,7 @@ pub(crate) async fn create(
         Status::new(error.code(), message)
     })?;
     Ok(proto::Volume {
-        capacity_bytes: spec.size_bytes as i64,
+        capacity_bytes: spec.size_bytes() as i64,
         volume_id: name.to_owned(),
         content_source: request.volume_content_source,
     })

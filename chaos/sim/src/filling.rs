@@ -19,7 +19,7 @@ use weft_state::command::NewVolume;
 use weft_state::propose::{BandRequest, propose_bands};
 use weft_state::scan_sets::ScanSetCommand;
 use weft_state::services::ServiceCommand;
-use weft_state::settings::ExtraOptions;
+use weft_state::settings::StoredOptions;
 use weft_state::{Command, Refusal, Reply};
 use weft_volume::engine::Engine;
 
@@ -177,9 +177,9 @@ impl Filling {
     }
 
     fn set_guarantee(&self, volume: &Filled, is_guaranteed: bool) -> Reply {
-        let chosen = ExtraOptions {
+        let chosen = StoredOptions {
             guarantee: Some(is_guaranteed),
-            ..ExtraOptions::default()
+            ..StoredOptions::default()
         };
         let command = ServiceCommand::SetExtraOptions {
             volume: volume.id,

@@ -58,7 +58,7 @@ pub fn run(settings: &Settings) -> anyhow::Result<Report> {
         .load
         .volume_specs(&format!("{PREFIX}-{:08x}-", random_tag()))?;
     for spec in &mut specs {
-        spec.pool.clone_from(&settings.pool);
+        spec.options.pool = Some(settings.pool.clone());
     }
     check_room(&observer, settings, &specs)?;
 
@@ -108,7 +108,7 @@ fn check_room(observer: &Observer, settings: &Settings, specs: &[VolumeSpec]) ->
         .pools
         .get(&pool.pool.id)
         .map_or(0, |capacity| capacity.free_bytes);
-    let needed = 2 * specs.iter().map(|spec| spec.size_bytes).sum::<u64>();
+    let needed = 2 * specs.iter().map(|spec| spec.size_bytes()).sum::<u64>();
     ensure!(
         needed <= free,
         "pool {} has {} free for hosts, and this run wants {}, twice the size of its volumes; use less --data or \

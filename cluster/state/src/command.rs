@@ -494,7 +494,7 @@ pub struct NewVolume {
     pub filters: Vec<weft_proto::filter::FilterSpec>,
     /// The further settings.
     #[serde(default, skip_serializing_if = "crate::map::is_default")]
-    pub extra: crate::settings::ExtraOptions,
+    pub extra: crate::settings::StoredOptions,
 }
 
 /// The drives that placement proposes for one band.

@@ -59,7 +59,7 @@ use crate::invariants::Violation;
 use crate::map::Volume;
 use crate::model::{GapCommand, Kind, Operation};
 use crate::replay::OldFeature;
-use crate::settings::ExtraOptions;
+use crate::settings::StoredOptions;
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply};
 
 /// A change of a volume's data services.
@@ -208,7 +208,7 @@ pub enum ServiceCommand {
         adapter: Option<crate::adapters::ManagedAdapter>,
     },
     /// Changes the further settings that are set in `chosen`. Level 8.
-    SetExtraOptions { volume: VolumeId, chosen: ExtraOptions },
+    SetExtraOptions { volume: VolumeId, chosen: StoredOptions },
     /// Starts or stops the work that closes a gap in a volume's protection. The leader proposes it. Level 8.
     Gap(GapCommand),
     /// Changes a replication, or takes one of its steps. Level 8.

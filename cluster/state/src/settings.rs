@@ -1,13 +1,11 @@
 //! The settings of a volume as one record: what a user may choose, what is valid, and what a copy inherits.
 //!
-//! The command line, REST and the CSI driver fill a [`VolumeOptions`]. Raft's commands, the cluster map, backups and the
-//! client's structs were released with one field for each setting, and keep those fields. Every later setting is a field of
-//! [`ExtraOptions`], which all of them carry whole.
+//! The command line, REST and the CSI driver fill a [`VolumeOptions`]. The stored formats have one field for each setting of
+//! release 0.2.0, and keep all later settings in a [`StoredOptions`] under the key `extra`.
 
 #[cfg(test)]
 mod tests;
 
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_message::{Message, message};
 use weft_proto::band::{DATA_SHARDS_MAX, Geometry, PARITY_SHARDS_MAX};
@@ -43,21 +41,37 @@ pub struct VolumeOptions {
     pub labels: Labels,
     /// Filters to add above the source's filters.
     pub filters: Vec<FilterSpec>,
-    /// The further settings.
-    pub extra: ExtraOptions,
+    /// Whether a clone keeps reading from a base that is less protected than the clone, or is in the pool that the clone was
+    /// moved from. Otherwise Weft flattens such a clone.
+    pub no_flatten: Option<bool>,
+    /// Whether the pool sets the volume's whole size aside, so that other volumes cannot take that space.
+    pub guarantee: Option<bool>,
 }
 
-/// The settings of a volume that have no field of their own in other structs. `None` leaves a setting as it is.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+/// How commands, the map, roots and backups store the settings that have no field there. `None` leaves a setting as it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ExtraOptions {
-    /// Whether a clone keeps reading from a base that is less protected than the clone, or is in the pool that the clone was
-    /// moved from. Otherwise Weft flattens such a clone. Level 8.
+pub struct StoredOptions {
+    /// [`VolumeOptions::no_flatten`]. Level 8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub no_flatten: Option<bool>,
-    /// Whether the pool sets the volume's whole size aside, so that other volumes cannot take that space. Level 9.
+    /// [`VolumeOptions::guarantee`]. Level 9.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub guarantee: Option<bool>,
+}
+
+impl From<&StoredOptions> for VolumeOptions {
+    fn from(stored: &StoredOptions) -> Self {
+        let StoredOptions {
+            no_flatten,
+            guarantee,
+        } = *stored;
+        Self {
+            no_flatten,
+            guarantee,
+            ..Self::default()
+        }
+    }
 }
 
 /// How a volume gets its first settings from another volume.
@@ -78,23 +92,7 @@ impl Derivation {
     }
 }
 
-impl ExtraOptions {
-    /// The names under which [`Self::set`] takes the settings.
-    pub const PARAMETERS: &[&str] = &["noFlatten", "guarantee"];
-
-    /// Sets a setting from the text of a parameter, such as one of a StorageClass. `None` if no setting has this name.
-    pub fn set(&mut self, parameter: &str, value: &str) -> Option<Result<(), String>> {
-        let switch = || {
-            let parsed = value.to_ascii_lowercase().parse().map(Some);
-            parsed.map_err(|_| format!("`{value}` is not true or false"))
-        };
-        Some(match parameter {
-            "noFlatten" => switch().map(|value| self.no_flatten = value),
-            "guarantee" => switch().map(|value| self.guarantee = value),
-            _ => return None,
-        })
-    }
-
+impl StoredOptions {
     /// Returns the level that a cluster needs to store these settings.
     #[must_use]
     pub fn level(&self) -> Level {
@@ -119,16 +117,6 @@ impl ExtraOptions {
         self.guarantee = guarantee.or(self.guarantee);
     }
 
-    /// Returns the settings that a derived volume starts with.
-    #[must_use]
-    pub fn inherited(self, how: Derivation) -> Self {
-        Self {
-            no_flatten: how.pass(self.no_flatten, &[Derivation::Move]),
-            // A restore must not fail for space that its data does not need.
-            guarantee: how.pass(self.guarantee, &[Derivation::Move]),
-        }
-    }
-
     /// Whether no setting is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -137,6 +125,31 @@ impl ExtraOptions {
 }
 
 impl VolumeOptions {
+    /// The names under which [`Self::set`] takes the settings.
+    pub const PARAMETERS: &[&str] = &["noFlatten", "guarantee"];
+
+    /// Sets a setting from the text of a parameter, such as one of a StorageClass. `None` if no setting has this name.
+    pub fn set(&mut self, parameter: &str, value: &str) -> Option<Result<(), String>> {
+        let switch = || {
+            let parsed = value.to_ascii_lowercase().parse().map(Some);
+            parsed.map_err(|_| format!("`{value}` is not true or false"))
+        };
+        Some(match parameter {
+            "noFlatten" => switch().map(|value| self.no_flatten = value),
+            "guarantee" => switch().map(|value| self.guarantee = value),
+            _ => return None,
+        })
+    }
+
+    /// Returns the settings that the stored formats keep under the key `extra`.
+    #[must_use]
+    pub fn stored(&self) -> StoredOptions {
+        StoredOptions {
+            no_flatten: self.no_flatten,
+            guarantee: self.guarantee,
+        }
+    }
+
     /// Returns the settings that `volume` has, from its next epoch on.
     #[must_use]
     pub fn of(map: &ClusterMap, volume: &Volume) -> Self {
@@ -157,7 +170,7 @@ impl VolumeOptions {
             // A doubt concerns the other copies of this volume, and its label may exceed the limit.
             labels: labels::changed(&services.labels, &[(labels::IN_DOUBT.to_owned(), None)].into()),
             filters: services.filters.clone(),
-            extra: services.extra.clone(),
+            ..Self::from(&services.extra)
         }
     }
 
@@ -177,7 +190,9 @@ impl VolumeOptions {
             // A restored volume takes the place of the original, with its schedules. A clone has another purpose.
             labels: how.pass(self.labels, &[Restore, Move]),
             filters: how.pass(self.filters, &[Clone, Restore, Move]),
-            extra: self.extra.inherited(how),
+            no_flatten: how.pass(self.no_flatten, &[Move]),
+            // A restore must not fail for space that its data does not need.
+            guarantee: how.pass(self.guarantee, &[Move]),
         }
     }
 
@@ -194,7 +209,8 @@ impl VolumeOptions {
             compression,
             labels,
             filters,
-            extra,
+            no_flatten,
+            guarantee,
         } = chosen;
         let has_other_pool = pool.is_some() && *pool != self.pool;
         if has_other_pool {
@@ -212,7 +228,8 @@ impl VolumeOptions {
         let is_new = |new: &&FilterSpec| self.filters.iter().all(|own| own.to_string() != new.to_string());
         let added = Vec::from_iter(filters.iter().filter(is_new).cloned());
         self.filters.splice(..0, added);
-        self.extra.overlay(extra);
+        self.no_flatten = no_flatten.or(self.no_flatten);
+        self.guarantee = guarantee.or(self.guarantee);
     }
 
     /// Checks the settings that are set.
@@ -263,7 +280,7 @@ impl ClusterState {
     pub(crate) fn set_extra_options(
         &mut self,
         id: VolumeId,
-        chosen: &ExtraOptions,
+        chosen: &StoredOptions,
     ) -> Result<Reply, Refusal> {
         let volume = self.volume(id)?;
         let mut changed = volume.clone();

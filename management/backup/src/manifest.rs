@@ -10,7 +10,7 @@ use weft_proto::compression::Compression;
 use weft_proto::id::PoolId;
 use weft_state::labels::{IN_DOUBT, Labels};
 use weft_state::services::BackupRules;
-use weft_state::settings::{ExtraOptions, VolumeOptions};
+use weft_state::settings::{StoredOptions, VolumeOptions};
 
 use crate::CHUNK_BYTES;
 use crate::codec::Id;
@@ -81,8 +81,8 @@ pub struct Description {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: Labels,
     /// The volume's further settings.
-    #[serde(default, skip_serializing_if = "ExtraOptions::is_empty")]
-    pub extra: ExtraOptions,
+    #[serde(default, skip_serializing_if = "StoredOptions::is_empty")]
+    pub extra: StoredOptions,
 }
 
 impl Description {
@@ -102,7 +102,7 @@ impl Description {
             compression: Some(self.compression).filter(|codec| !codec.is_off()),
             labels,
             filters: self.filters.clone(),
-            extra: self.extra.clone(),
+            ..VolumeOptions::from(&self.extra)
         }
     }
 }

@@ -42,10 +42,10 @@ impl Client {
     /// class without a code asks for the pool's protection, whatever the source of a clone has.
     pub async fn raise_to_pool_parity(&self, spec: &mut VolumeSpec) -> Result<()> {
         let map = self.map_without_volumes().await?;
-        if let Some((pool, inherited)) = map.pool_named(&spec.pool).zip(spec.geometry)
+        if let Some((pool, inherited)) = map.pool_named(spec.pool()).zip(spec.options.geometry)
             && inherited.m < pool.geometry.m
         {
-            (spec.geometry, spec.no_redundancy) = (None, false);
+            (spec.options.geometry, spec.options.no_redundancy) = (None, false);
         }
         Ok(())
     }
@@ -66,7 +66,7 @@ impl Client {
         let source = volume_named(&map, volume)?;
         let snapshot = snapshot_named(source, snapshot)?.0;
         let new = Box::new(self.new_volume(&map, spec).await?);
-        let key = match spec.encrypt {
+        let key = match spec.options.encrypt {
             true => Some(self.new_volume_key(&map, new.uuid).await?),
             false => None,
         };

@@ -47,7 +47,7 @@ impl Client {
             Err(error) => return Err(error),
         };
         Ok(EnsuredVolume {
-            bytes: spec.size_bytes,
+            bytes: spec.size_bytes(),
             volume: spec.name.clone(),
             existed,
             ec,
@@ -90,7 +90,7 @@ impl Client {
             Err(error) => return Err(error),
         };
         Ok(EnsuredVolume {
-            bytes: spec.size_bytes,
+            bytes: spec.size_bytes(),
             volume: spec.name.clone(),
             existed,
             ec: None,
@@ -134,39 +134,43 @@ fn compare_volume(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> Resul
     }
     volume.check_allows(Operation::Use)?;
     let wanted = spec.resolve(map)?;
-    let mut sizes = [volume.size_bytes, spec.size_bytes].map(format_bytes);
+    let mut sizes = [volume.size_bytes, spec.size_bytes()].map(format_bytes);
     if sizes[0] == sizes[1] {
         // Rounding must not hide a difference.
-        sizes = [volume.size_bytes, spec.size_bytes].map(|bytes| format!("{bytes} bytes"));
+        sizes = [volume.size_bytes, spec.size_bytes()].map(|bytes| format!("{bytes} bytes"));
     }
     let geometry = volume.next_geometry.unwrap_or(volume.geometry);
     let compression = volume.services.compression;
     let switch = |is_on| if is_on { "on" } else { "off" };
     let mut differences = vec![
         difference("size", &sizes[0], &sizes[1]),
-        difference("pool", &view::pool_name(map, volume.pool), &spec.pool),
-        difference("erasure code", geometry, spec.geometry.unwrap_or(geometry)),
+        difference("pool", view::pool_name(map, volume.pool).as_str(), spec.pool()),
+        difference(
+            "erasure code",
+            geometry,
+            spec.options.geometry.unwrap_or(geometry),
+        ),
         difference(
             "encryption",
             switch(volume.services.is_encrypted()),
-            switch(spec.encrypt),
+            switch(spec.options.encrypt),
         ),
         difference(
             "compression",
             compression,
-            spec.compression.unwrap_or(compression),
+            spec.options.compression.unwrap_or(compression),
         ),
         difference(
             "list of filters",
             weft_proto::filter::format(&volume.services.filters),
-            weft_proto::filter::format(&spec.filters),
+            weft_proto::filter::format(&spec.options.filters),
         ),
         difference(
             "guarantee",
             switch(volume.is_guaranteed()),
-            switch(spec.extra.guarantee.unwrap_or(volume.is_guaranteed())),
+            switch(spec.options.guarantee.unwrap_or(volume.is_guaranteed())),
         ),
-        difference("block size", volume.block_bytes, spec.block_bytes),
+        difference("block size", volume.block_bytes, spec.block_bytes()),
     ];
     let labels = wanted.labels.iter();
     let missing = labels.filter(|(key, value)| volume.services.labels.get(*key) != Some(value));

@@ -17,7 +17,7 @@ use weft_state::redundancy::VolumeHealth;
 
 use crate::owners::Owners;
 use crate::text::as_display;
-use crate::{ConnectedHost, DriveFlag, DriveStatus, ExtraOptions, ProtectionInfo, VolumeState, view};
+use crate::{ConnectedHost, DriveFlag, DriveStatus, ProtectionInfo, VolumeState, view};
 
 /// A node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
@@ -358,9 +358,13 @@ pub struct VolumeInfo {
     pub labels: weft_state::labels::Labels,
     /// The volume's filters, each as `NAME[:KEY=VALUE,…]`. The first filter is nearest to the host.
     pub filters: Vec<String>,
-    /// The further settings that are set.
-    #[serde(flatten)]
-    pub extra: ExtraOptions,
+    /// Whether a clone keeps reading from a base that is less protected than the clone, or is in the pool that the clone was
+    /// moved from. Absent until it is set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub no_flatten: Option<bool>,
+    /// Whether the pool sets the volume's whole size aside. Absent until it is set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub guarantee: Option<bool>,
     /// The type of the NVMe reservation that is held.
     pub reservation: Option<&'static str>,
     /// The hosts that have registered for reservations.
@@ -406,7 +410,8 @@ impl VolumeInfo {
                 .protection
                 .get(&volume.id)
                 .map(|protection| ProtectionInfo::new(map, volume, protection)),
-            extra: volume.services.extra.clone(),
+            no_flatten: volume.services.extra.no_flatten,
+            guarantee: volume.services.extra.guarantee,
             pool: view::pool_name(map, volume.pool),
             fast_pool: volume.tiers.fast.map(|fast| view::pool_name(map, fast.pool)),
             moving_from: volume

@@ -166,7 +166,7 @@ pub use volume_change::{ChangedVolume, VolumeChange};
 pub use weft_message::{Message, Reason};
 pub use weft_state::Scope;
 pub use weft_state::model::{Cause, Closing, Strength};
-pub use weft_state::settings::{ExtraOptions, VolumeOptions};
+pub use weft_state::settings::VolumeOptions;
 pub use work::WorkKind;
 
 #[cfg(test)]

@@ -180,7 +180,7 @@ impl Client {
         let outcome = async {
             for (source, replica) in &replicas {
                 let new = self.new_volume(&map, replica).await?;
-                let key = if replica.encrypt {
+                let key = if replica.options.encrypt {
                     Some(self.new_volume_key(&map, new.uuid).await?)
                 } else {
                     None

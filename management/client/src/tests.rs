@@ -248,13 +248,22 @@ fn a_volume_spec_is_checked_and_resolved_against_the_map() {
         spec.resolve(&map).unwrap_err().kind()
     };
     assert_eq!(rejected(|spec| spec.name = "x".repeat(300)), ErrorKind::Invalid);
-    assert_eq!(rejected(|spec| spec.size_bytes = 4096), ErrorKind::Invalid);
-    assert_eq!(rejected(|spec| spec.block_bytes = 0), ErrorKind::Invalid);
     assert_eq!(
-        rejected(|spec| spec.geometry = Some(Geometry { k: 0, m: 0 })),
+        rejected(|spec| spec.options.size_bytes = Some(4096)),
         ErrorKind::Invalid
     );
-    assert_eq!(rejected(|spec| spec.pool = "other".into()), ErrorKind::NotFound);
+    assert_eq!(
+        rejected(|spec| spec.options.block_bytes = Some(0)),
+        ErrorKind::Invalid
+    );
+    assert_eq!(
+        rejected(|spec| spec.options.geometry = Some(Geometry { k: 0, m: 0 })),
+        ErrorKind::Invalid
+    );
+    assert_eq!(
+        rejected(|spec| spec.options.pool = Some("other".into())),
+        ErrorKind::NotFound
+    );
 }
 
 /// There is no runtime here, so an operation that reached the network would panic.

@@ -38,8 +38,11 @@ impl Client {
     pub async fn check_volume_spec(&self, spec: &VolumeSpec) -> Result<()> {
         let map = self.map_without_volumes().await?;
         spec.resolve(&map)?;
-        let geometry = spec.geometry.unwrap_or(pool_named(&map, &spec.pool)?.geometry);
-        Ok(map.check_volume_size(spec.size_bytes, geometry)?)
+        let geometry = spec
+            .options
+            .geometry
+            .unwrap_or(pool_named(&map, spec.pool())?.geometry);
+        Ok(map.check_volume_size(spec.size_bytes(), geometry)?)
     }
 
     /// Creates the volume of `spec` under `temporary_name`, or resumes the one that has the same `source`. Leftovers of other
@@ -162,7 +165,7 @@ impl Client {
         }
         let temporary_name = temporary_name.to_owned();
         let new = Box::new(self.new_volume(&map, spec).await?);
-        let key = if spec.encrypt {
+        let key = if spec.options.encrypt {
             Some(self.new_volume_key(&map, new.uuid).await?)
         } else {
             None
@@ -179,26 +182,26 @@ impl Client {
 }
 
 fn check_same_options(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> Result<()> {
-    let pool = pool_named(map, &spec.pool)?;
+    let pool = pool_named(map, spec.pool())?;
     let geometry = volume.next_geometry.unwrap_or(volume.geometry);
     let compression = volume.services.compression;
     let former = if volume.pool != pool.id {
         message!("--pool {}", view::pool_name(map, volume.pool))
-    } else if geometry != spec.geometry.unwrap_or(pool.geometry) {
+    } else if geometry != spec.options.geometry.unwrap_or(pool.geometry) {
         message!("--ec {geometry}")
-    } else if volume.size_bytes != spec.size_bytes {
+    } else if volume.size_bytes != spec.size_bytes() {
         message!("a size of {}", format_bytes(volume.size_bytes))
-    } else if compression != spec.compression.unwrap_or(pool.compression) {
+    } else if compression != spec.options.compression.unwrap_or(pool.compression) {
         message!("--compression {compression}")
-    } else if volume.services.labels != spec.labels {
+    } else if volume.services.labels != spec.options.labels {
         message!(
             "the labels `{}`",
             weft_state::labels::format(&volume.services.labels)
         )
-    } else if filter::format(&volume.services.filters) != filter::format(&spec.filters) {
+    } else if filter::format(&volume.services.filters) != filter::format(&spec.options.filters) {
         message!("the filters `{}`", filter::format(&volume.services.filters))
-    } else if volume.services.is_encrypted() != spec.encrypt {
-        if spec.encrypt {
+    } else if volume.services.is_encrypted() != spec.options.encrypt {
+        if spec.options.encrypt {
             "no encryption"
         } else {
             "encryption"

@@ -7,14 +7,11 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use weft_message::{Reason, message};
 use weft_metadata::client::ClientError;
-use weft_proto::band::Geometry;
-use weft_proto::compression::Compression;
-use weft_proto::filter::FilterSpec;
 use weft_proto::nqn::Nqn;
 use weft_state::command::{NewVolume, Refusal};
 use weft_state::health::ClusterHealth;
 use weft_state::hosts::HostKind;
-use weft_state::labels::{Labels, Selector};
+use weft_state::labels::Selector;
 use weft_state::map::{Phase, Presentation, Volume};
 use weft_state::model::{Kind, Operation};
 use weft_state::redundancy::VolumeHealth;
@@ -28,95 +25,59 @@ use crate::owners::Owners;
 use crate::plan::Plan;
 use crate::pool::pool_named;
 use crate::{
-    Client, Error, ExtraOptions, Result, TrashedVolume, VolumeChange, VolumeInfo, VolumeOptions,
-    connect_lines, format_count, format_names, guest, refusal, validate, view,
+    Client, Error, Result, TrashedVolume, VolumeChange, VolumeInfo, VolumeOptions, connect_lines,
+    format_count, format_names, guest, refusal, validate, view,
 };
+
+const DEFAULT_POOL: &str = "default";
 
 /// A volume to create.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeSpec {
     /// The volume's name; see [`validate::name`].
     pub name: String,
-    /// The volume's size, a multiple of 1 MiB.
-    pub size_bytes: u64,
-    /// The name of the volume's pool.
-    pub pool: String,
-    /// The volume's erasure code; `None` for the pool's default.
-    pub geometry: Option<Geometry>,
-    /// Whether `geometry` may be `K+0`. The loss of any one of the volume's drives then destroys the volume.
-    pub no_redundancy: bool,
-    /// The logical block size that hosts see: 512 or 4096.
-    pub block_bytes: u32,
-    /// Whether the volume's data is encrypted on the drives.
-    pub encrypt: bool,
-    /// The volume's compression; `None` for the pool's default.
-    pub compression: Option<Compression>,
-    /// The volume's labels.
-    pub labels: Labels,
-    /// The volume's filters. The first filter is nearest to the host.
-    pub filters: Vec<FilterSpec>,
-    /// The settings that have no field of their own here.
-    pub extra: ExtraOptions,
+    /// The volume's settings. Those that are not set come from the pool.
+    pub options: VolumeOptions,
 }
 
 impl VolumeSpec {
     /// Returns the settings for a volume in the pool `default`, with the pool's erasure code, 4096-byte blocks and no hosts.
     #[must_use]
     pub fn new(name: impl Into<String>, size_bytes: u64) -> Self {
-        Self {
-            name: name.into(),
-            size_bytes,
-            pool: "default".to_owned(),
-            geometry: None,
-            no_redundancy: false,
-            block_bytes: 4096,
-            encrypt: false,
-            compression: None,
-            labels: Labels::new(),
-            filters: Vec::new(),
-            extra: ExtraOptions::default(),
-        }
+        let options = VolumeOptions {
+            size_bytes: Some(size_bytes),
+            ..VolumeOptions::default()
+        };
+        Self::with_options(name, options)
     }
 
     /// Returns the settings for a volume that has `options`, and otherwise the defaults of [`Self::new`].
     #[must_use]
-    pub fn with_options(name: impl Into<String>, options: VolumeOptions) -> Self {
-        let defaults = Self::new(name, 0);
+    pub fn with_options(name: impl Into<String>, mut options: VolumeOptions) -> Self {
+        // A later choice of this pool is then no change of the pool, which would drop an inherited erasure code.
+        options.pool.get_or_insert_with(|| DEFAULT_POOL.to_owned());
         Self {
-            size_bytes: options.size_bytes.unwrap_or(defaults.size_bytes),
-            pool: options.pool.unwrap_or(defaults.pool),
-            geometry: options.geometry,
-            no_redundancy: options.no_redundancy,
-            block_bytes: options.block_bytes.unwrap_or(defaults.block_bytes),
-            encrypt: options.encrypt,
-            compression: options.compression,
-            labels: options.labels,
-            filters: options.filters,
-            extra: options.extra,
-            ..defaults
+            name: name.into(),
+            options,
         }
     }
 
-    fn options(&self) -> VolumeOptions {
-        VolumeOptions {
-            size_bytes: Some(self.size_bytes),
-            pool: Some(self.pool.clone()),
-            geometry: self.geometry,
-            no_redundancy: self.no_redundancy,
-            block_bytes: Some(self.block_bytes),
-            encrypt: self.encrypt,
-            compression: self.compression,
-            labels: self.labels.clone(),
-            filters: self.filters.clone(),
-            extra: self.extra.clone(),
-        }
+    /// The volume's size; 0 if none is set.
+    #[must_use]
+    pub fn size_bytes(&self) -> u64 {
+        self.options.size_bytes.unwrap_or(0)
     }
 
-    /// Overrides the fields that are set in `options`. Labels and filters are added to the existing labels and filters.
-    pub fn apply(&mut self, options: &VolumeOptions) {
-        let mut combined = self.options();
-        combined.overlay(options);
-        *self = Self::with_options(&self.name, combined);
+    /// The name of the volume's pool.
+    #[must_use]
+    pub fn pool(&self) -> &str {
+        self.options.pool.as_deref().unwrap_or(DEFAULT_POOL)
+    }
+
+    /// The logical block size that hosts see.
+    #[must_use]
+    pub fn block_bytes(&self) -> u32 {
+        self.options.block_bytes.unwrap_or(4096)
     }
 
     /// Builds the argument of [`Command::CreateVolume`], with a random UUID, for callers that propose it themselves.
@@ -125,22 +86,25 @@ impl VolumeSpec {
     /// `Invalid` for a malformed field. `NotFound` if `map` does not have the pool.
     pub fn resolve(&self, map: &ClusterMap) -> Result<NewVolume> {
         validate::name("volume name", &self.name)?;
-        validate::options(|options| *options = self.options())?;
+        validate::options(|options| {
+            *options = self.options.clone();
+            options.size_bytes = Some(self.size_bytes());
+        })?;
         Ok(NewVolume {
             name: self.name.clone(),
-            pool: pool_named(map, &self.pool)?.id,
-            size_bytes: self.size_bytes,
-            block_bytes: self.block_bytes,
-            geometry: self.geometry,
+            pool: pool_named(map, self.pool())?.id,
+            size_bytes: self.size_bytes(),
+            block_bytes: self.block_bytes(),
+            geometry: self.options.geometry,
             uuid: rand::random(),
             subnqn: view::volume_subnqn(cluster_id(map)?, &self.name),
             allowed_hosts: BTreeSet::new(),
             presentation: Presentation::All,
             preferred: None,
-            compression: self.compression,
-            labels: self.labels.clone(),
-            filters: crate::filters::resolve(map, &self.filters)?,
-            extra: self.extra.clone(),
+            compression: self.options.compression,
+            labels: self.options.labels.clone(),
+            filters: crate::filters::resolve(map, &self.options.filters)?,
+            extra: self.options.stored(),
         })
     }
 }
@@ -353,8 +317,10 @@ impl Client {
         let mut new = self.new_volume(&map, spec).await?;
         // Choose the erasure code now: the pool's default may change when a server joins, and the result must name the
         // actual code.
-        let geometry = *new.geometry.get_or_insert(pool_named(&map, &spec.pool)?.geometry);
-        let command = match spec.encrypt {
+        let geometry = *new
+            .geometry
+            .get_or_insert(pool_named(&map, spec.pool())?.geometry);
+        let command = match spec.options.encrypt {
             true => {
                 let (key, new) = (self.new_volume_key(&map, new.uuid).await?, Box::new(new));
                 ServiceCommand::CreateEncrypted { new, key }.into()
@@ -377,13 +343,13 @@ impl Client {
     ) -> Result<SizedVolume> {
         let result = self.metadata.propose(command).await;
         if let Err(ClientError::Refused(Refusal::TooFewDomains { available, .. })) = result {
-            let pool = pool_named(map, &spec.pool)?;
-            let geometry = spec.geometry.unwrap_or(pool.geometry);
+            let pool = pool_named(map, spec.pool())?;
+            let geometry = spec.options.geometry.unwrap_or(pool.geometry);
             return Err(refusal::too_few_domains(map, pool, geometry, available));
         }
         self.explain(result).await?;
         Ok(SizedVolume {
-            bytes: spec.size_bytes,
+            bytes: spec.size_bytes(),
             volume: spec.name.clone(),
             ec: None,
         })

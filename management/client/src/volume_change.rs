@@ -7,13 +7,14 @@ use weft_proto::nqn::Nqn;
 use weft_state::labels::{self, LabelChanges, Labels};
 use weft_state::map::Volume;
 use weft_state::services::{LabelCommand, ServiceCommand};
+use weft_state::settings::StoredOptions;
 use weft_state::tiers::{Placement, TierCommand};
 use weft_state::{ClusterMap, Command, Scope};
 
 use crate::plan::{APPLIED, Plan};
 use crate::pool::pool_named;
 use crate::volume::volume_named;
-use crate::{Client, Error, ExtraOptions, QosChange, Result, VolumeDetails, validate, view};
+use crate::{Client, Error, QosChange, Result, VolumeDetails, validate, view};
 
 /// The settings of a volume to change. The default changes nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,8 +39,10 @@ pub struct VolumeChange {
     pub unpin: bool,
     /// The labels to set or remove. The others stay.
     pub labels: LabelChanges,
-    /// The further settings.
-    pub extra: ExtraOptions,
+    /// Whether a clone keeps reading from a base that is less protected than the clone.
+    pub no_flatten: Option<bool>,
+    /// Whether the pool sets the whole size aside.
+    pub guarantee: Option<bool>,
 }
 
 /// A volume that was changed, with the values that the [`VolumeChange`] does not tell.
@@ -114,13 +117,13 @@ impl Client {
             has_clones: change.geometry.is_some()
                 || change.pool.is_some()
                 || change.cancel_move
-                || change.extra.no_flatten.is_some(),
+                || change.no_flatten.is_some(),
             ..Scope::named(name).and_named(change.name.as_deref().unwrap_or(name))
         };
         let map = self.map_of(&scope).await?;
         let volume = volume_named(&map, name)?;
         // A guarantee competes with those of all other volumes.
-        let may_need_guarantee = change.extra.guarantee.unwrap_or(volume.is_guaranteed());
+        let may_need_guarantee = change.guarantee.unwrap_or(volume.is_guaranteed());
         if may_need_guarantee && change.plan(&map, volume)?.has_dry_run() {
             return self.map().await;
         }
@@ -181,7 +184,6 @@ impl VolumeChange {
             options.size_bytes = self.size_bytes;
             options.geometry = self.geometry;
             options.no_redundancy = self.no_redundancy;
-            options.extra = self.extra.clone();
         })?;
         for (key, value) in &self.labels {
             labels::check_key(key).map_err(Error::invalid)?;
@@ -247,8 +249,11 @@ impl VolumeChange {
         if !changes.is_empty() {
             plan.add("labels", LabelCommand::Change { volume, changes });
         }
-        if !self.extra.is_empty() {
-            let chosen = self.extra.clone();
+        let chosen = StoredOptions {
+            no_flatten: self.no_flatten,
+            guarantee: self.guarantee,
+        };
+        if !chosen.is_empty() {
             plan.add("options", ServiceCommand::SetExtraOptions { volume, chosen });
         }
         if self.unpin && current.pinned.is_some() {
@@ -263,7 +268,7 @@ impl VolumeChange {
     /// Returns the changes of the labels of `volume`. A guarantee that the caller chooses is no longer the Proxmox plugin's.
     fn labels_of(&self, volume: &Volume) -> LabelChanges {
         let mut changes = self.labels.clone();
-        if self.extra.guarantee.is_some() && volume.services.labels.contains_key(labels::PROXMOX_NEW) {
+        if self.guarantee.is_some() && volume.services.labels.contains_key(labels::PROXMOX_NEW) {
             changes.entry(labels::PROXMOX_NEW.to_owned()).or_default();
         }
         changes

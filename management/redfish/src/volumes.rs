@@ -180,14 +180,14 @@ pub(crate) async fn create(call: &Call, pool: Option<&str>) -> Result<Reply> {
         .as_ref()
         .map(|pool| member_id(POOLS, &pool.path))
         .transpose()?;
-    spec.pool = pool.or(linked).map_or(spec.pool, str::to_owned);
-    spec.block_bytes = new.block_size_bytes.unwrap_or(spec.block_bytes);
-    validate::block_size(spec.block_bytes).map_err(|error| Failure::bad_request(error.message()))?;
+    spec.options.pool = pool.or(linked).map(str::to_owned);
+    spec.options.block_bytes = new.block_size_bytes;
+    validate::block_size(spec.block_bytes()).map_err(|error| Failure::bad_request(error.message()))?;
     let geometry = new.oem["Weft"]["ErasureCode"]
         .as_str()
         .map(parse::volume_geometry);
-    spec.geometry = geometry.transpose().map_err(Failure::bad_request)?;
-    (spec.encrypt, spec.compression) = (new.encrypted, new.compressed.map(codec));
+    spec.options.geometry = geometry.transpose().map_err(Failure::bad_request)?;
+    (spec.options.encrypt, spec.options.compression) = (new.encrypted, new.compressed.map(codec));
     let existed = call
         .caller
         .client

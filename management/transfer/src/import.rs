@@ -70,8 +70,8 @@ pub(crate) fn volume_spec(name: &str, image: &Image, options: &VolumeOptions) ->
         )));
     }
     let mut spec = VolumeSpec::new(name, needed);
-    spec.block_bytes = image.block_bytes;
-    spec.apply(options);
+    spec.options.block_bytes = Some(image.block_bytes);
+    spec.options.overlay(options);
     Ok(spec)
 }
 
@@ -154,21 +154,21 @@ impl<'a> Import<'a> {
     pub(crate) async fn check_room(&self, observer: &impl Observer) -> Result<()> {
         let warning = self
             .client
-            .check_room_for_copy(&self.spec.pool, self.image.bytes.unwrap_or(0))
+            .check_room_for_copy(self.spec.pool(), self.image.bytes.unwrap_or(0))
             .await?;
         warning.iter().for_each(|warning| observer.note(warning));
         Ok(())
     }
 
     async fn grow_to(&mut self, end: u64) -> Result<()> {
-        if end > self.spec.size_bytes && !self.may_grow {
+        if end > self.spec.size_bytes() && !self.may_grow {
             return Err(self.refused(&message!(
                 "is larger than --size {}",
-                format_bytes(self.spec.size_bytes)
+                format_bytes(self.spec.size_bytes())
             )));
-        } else if end > self.spec.size_bytes {
-            self.spec.size_bytes = end.next_multiple_of(CHUNK_BYTES);
-            self.volume.grow(self.spec.size_bytes).await?;
+        } else if end > self.spec.size_bytes() {
+            self.spec.options.size_bytes = Some(end.next_multiple_of(CHUNK_BYTES));
+            self.volume.grow(self.spec.size_bytes()).await?;
         }
         Ok(())
     }
@@ -186,7 +186,7 @@ impl<'a> Import<'a> {
     pub(crate) async fn finish(&mut self, end: u64) -> Result<u64> {
         self.grow_to(end).await?;
         self.volume.finish().await?;
-        Ok(self.spec.size_bytes)
+        Ok(self.spec.size_bytes())
     }
 
     /// Deletes the incomplete volume.

@@ -1,7 +1,7 @@
 //! The options that several commands share: a new volume's settings, and the consent to less protection.
 
 use clap::Args;
-use weft_client::{Client, ExtraOptions, VolumeOptions};
+use weft_client::{Client, VolumeOptions};
 use weft_proto::band::Geometry;
 use weft_proto::compression::Compression;
 
@@ -51,7 +51,7 @@ impl NewVolumeArgs {
             ..VolumeOptions::default()
         };
         options.labels.extend(self.labels.label);
-        self.guarantee.set(&mut options.extra);
+        options.guarantee = self.guarantee.guarantee;
         options.filters = self.filters.filter;
         options
     }
@@ -63,13 +63,7 @@ pub(crate) struct GuaranteeArgs {
     /// Set the volume's whole size aside in its pool, so that its writes succeed even if other volumes fill the pool.
     /// --guarantee=false makes the volume thin again.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
-    guarantee: Option<bool>,
-}
-
-impl GuaranteeArgs {
-    pub(crate) fn set(&self, extra: &mut ExtraOptions) {
-        extra.guarantee = self.guarantee;
-    }
+    pub(crate) guarantee: Option<bool>,
 }
 
 /// The options of `volume clone` and `volume set` for a clone's base.
@@ -78,13 +72,7 @@ pub(crate) struct FlattenArgs {
     /// Let the clone keep reading from its base, even if the base has less parity, is not encrypted, or stays in the pool
     /// that the clone leaves. Otherwise, and with --no-flatten=false, Weft flattens such a clone in the background.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
-    no_flatten: Option<bool>,
-}
-
-impl FlattenArgs {
-    pub(crate) fn set(&self, extra: &mut ExtraOptions) {
-        extra.no_flatten = self.no_flatten;
-    }
+    pub(crate) no_flatten: Option<bool>,
 }
 
 /// The option of commands that can make volumes less safe.

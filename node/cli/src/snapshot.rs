@@ -242,8 +242,8 @@ impl Session {
             return Err(Failure::Error(Exit::Usage, message));
         };
         let mut spec = client.clone_spec(volume, snapshot, &name).await?;
-        spec.apply(&new.options());
-        flatten.set(&mut spec.extra);
+        spec.options.overlay(&new.options());
+        spec.options.no_flatten = flatten.no_flatten;
         self.output
             .one(&client.clone_volume(volume, snapshot, &spec).await?, |cloned| {
                 format!(

@@ -47,7 +47,7 @@ impl Session {
             TrashCommand::Restore { name, new_name } => {
                 let (name, warnings) = client.restore_volume(&name, new_name.as_deref()).await?;
                 crate::options::warn(&warnings);
-                if client.volume(&name).await?.info.extra.guarantee == Some(false) {
+                if client.volume(&name).await?.info.guarantee == Some(false) {
                     eprintln!(
                         "weft: warning: volume {name} has no guaranteed space; `weft volume set {name} --guarantee` needs room"
                     );

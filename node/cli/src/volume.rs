@@ -248,15 +248,15 @@ impl Session {
                 if_not_exists,
             } => {
                 let mut spec = VolumeSpec::new(&name, size);
-                spec.pool = pool;
-                spec.geometry = ec;
-                spec.no_redundancy = no_redundancy;
-                spec.block_bytes = block_bytes;
-                spec.encrypt = encrypt;
-                spec.compression = compression;
-                guarantee.set(&mut spec.extra);
-                spec.labels.extend(labels.label);
-                spec.filters = filters.filter;
+                spec.options.pool = Some(pool);
+                spec.options.geometry = ec;
+                spec.options.no_redundancy = no_redundancy;
+                spec.options.block_bytes = Some(block_bytes);
+                spec.options.encrypt = encrypt;
+                spec.options.compression = compression;
+                spec.options.guarantee = guarantee.guarantee;
+                spec.options.labels.extend(labels.label);
+                spec.options.filters = filters.filter;
                 self.create_volume(&spec, if_not_exists).await?;
             }
             VolumeCommand::Clone(args) => self.clone_volume(args).await?,
@@ -327,7 +327,7 @@ impl Session {
     }
 
     async fn create_volume(&self, spec: &VolumeSpec, if_not_exists: bool) -> Result<()> {
-        let (name, size) = (&spec.name, format_bytes(spec.size_bytes));
+        let (name, size) = (&spec.name, format_bytes(spec.size_bytes()));
         let text = |ec: &Option<String>| match ec {
             None => format!("volume {name} already exists with these settings\n"),
             Some(ec) => format!(
@@ -359,7 +359,7 @@ impl Session {
         let changed = args.consent.client(client).change_volume(name, &change).await?;
         self.output.note(&change_text(&change, &changed));
         warn(&changed.warnings);
-        if change.geometry.is_some() || change.pool.is_some() || change.extra.no_flatten.is_some() {
+        if change.geometry.is_some() || change.pool.is_some() || change.no_flatten.is_some() {
             self.warn_of_gaps(&changed.volume).await;
         }
         if is_unavailable {
@@ -427,8 +427,8 @@ fn volume_change(args: &VolumeSetArgs) -> VolumeChange {
     change.no_redundancy = args.no_redundancy;
     change.compression = args.compression;
     change.unpin = args.unpin;
-    args.flatten.set(&mut change.extra);
-    args.guarantee.set(&mut change.extra);
+    change.no_flatten = args.flatten.no_flatten;
+    change.guarantee = args.guarantee.guarantee;
     change.qos.max_iops = args.qos.max_iops;
     change.qos.max_bytes_per_second = args.qos.max_bandwidth.map(|mib| mib << 20);
     change.qos.burst_ms = args
@@ -478,8 +478,10 @@ fn change_json(change: &VolumeChange, changed: &ChangedVolume) -> Value {
     if !change.labels.is_empty() {
         result["labels"] = json!(changed.labels);
     }
-    if let (Value::Object(result), Value::Object(extra)) = (&mut result, json!(change.extra)) {
-        result.extend(extra);
+    for (field, value) in [("no_flatten", change.no_flatten), ("guarantee", change.guarantee)] {
+        if let Some(value) = value {
+            result[field] = value.into();
+        }
     }
     if !changed.warnings.is_empty() {
         result["warnings"] = json!(changed.warnings);
@@ -523,7 +525,7 @@ fn change_text(change: &VolumeChange, changed: &ChangedVolume) -> String {
             None => format!("volume {name} has no labels\n"),
         };
     }
-    if let Some(no_flatten) = change.extra.no_flatten {
+    if let Some(no_flatten) = change.no_flatten {
         let verb = if no_flatten {
             "does not flatten"
         } else {
@@ -536,7 +538,7 @@ fn change_text(change: &VolumeChange, changed: &ChangedVolume) -> String {
             );
         }
     }
-    if let Some(guarantee) = change.extra.guarantee {
+    if let Some(guarantee) = change.guarantee {
         let state = if guarantee {
             "has guaranteed space"
         } else {

@@ -32,7 +32,7 @@ use weft_state::rule::PlacementCommand;
 use weft_state::scan_sets::ScanSetCommand;
 use weft_state::security::SecurityCommand;
 use weft_state::services::ServiceCommand;
-use weft_state::settings::ExtraOptions;
+use weft_state::settings::StoredOptions;
 use weft_state::shutdown::ShutdownCommand;
 use weft_state::tiers::{FastPool, TierCommand};
 use weft_state::{ClusterMap, Command, Feature, Level, Reply};
@@ -469,7 +469,7 @@ impl Driver {
 
     /// Draws a command of level 8: an option, a decision about a gap, or a change of a code with or without consent.
     fn change_protection(&mut self, map: &ClusterMap, volume: &Volume) -> Command {
-        let chosen = ExtraOptions {
+        let chosen = StoredOptions {
             no_flatten: Some(self.random.random()),
             guarantee: map.supports(Feature::Guarantees).then(|| self.random.random()),
         };

@@ -42,7 +42,7 @@ impl Demo<'_> {
         .await?;
         let client = self.client.clone().with_timeout(STEP_TIMEOUT);
         let mut spec = VolumeSpec::new(VOLUME, BLOCKS * BLOCK_BYTES as u64);
-        spec.pool = "bulk".to_owned();
+        spec.options.pool = Some("bulk".to_owned());
         client
             .create_volume(&spec)
             .await

@@ -533,7 +533,7 @@ fn an_interrupted_creation_is_completed_only_as_it_was_begun() {
     }
     let [theirs, own] = [north, south].map(|site| cluster_map(site).unwrap());
     let mut spec = weft_client::VolumeSpec::new("a", 8 << 20);
-    spec.geometry = Some(weft_proto::band::Geometry { k: 1, m: 2 });
+    spec.options.geometry = Some(weft_proto::band::Geometry { k: 1, m: 2 });
     let first = NewReplica {
         new: spec.resolve(&own).unwrap(),
         key: None,

@@ -8,7 +8,7 @@ use weft_proto::id::{PoolId, VolumeId};
 use weft_state::healing::{HealCommand, PolicySetting};
 use weft_state::map::Origin;
 use weft_state::services::{DedupCommand, ServiceCommand};
-use weft_state::settings::ExtraOptions;
+use weft_state::settings::StoredOptions;
 use weft_state::tiers::{FastPool, TierCommand};
 use weft_state::{ClusterMap, Command};
 
@@ -165,9 +165,9 @@ impl Tester {
     }
 
     fn any_flattening(&mut self, volume: VolumeId) -> Command {
-        let chosen = ExtraOptions {
+        let chosen = StoredOptions {
             no_flatten: Some(false),
-            ..ExtraOptions::default()
+            ..StoredOptions::default()
         };
         match self.operator.rng.below(3) {
             0 => ServiceCommand::Flatten { volume },

@@ -12,7 +12,7 @@ use crate::map::{DomainLevel, DriveClass, DriveHome};
 use crate::propose::{BandRequest, propose_bands};
 use crate::report::Reports;
 use crate::services::{NewSnapshot, ServiceCommand};
-use crate::settings::ExtraOptions;
+use crate::settings::StoredOptions;
 use crate::tests::{Checked, geometry, new_volume};
 use crate::tiers::{FastPool, TierCommand};
 use crate::{Command, Level, Reply};
@@ -326,9 +326,9 @@ fn a_takeover_lacks_space_while_the_pool_has_no_band() {
 
 impl Pool {
     fn guarantee(&mut self, volume: VolumeId, is_guaranteed: bool) -> Reply {
-        let chosen = ExtraOptions {
+        let chosen = StoredOptions {
             guarantee: Some(is_guaranteed),
-            ..ExtraOptions::default()
+            ..StoredOptions::default()
         };
         self.0
             .state

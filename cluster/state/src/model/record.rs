@@ -14,7 +14,7 @@ use crate::services::{
     BackupSchedule, BackupStatus, Base, Filling, PartialQos, Qos, Reservations, Revert, Schedule, Sharing,
     Snapshot, SnapshotState, Store, Trashed, WrappedKey, replication,
 };
-use crate::settings::ExtraOptions;
+use crate::settings::StoredOptions;
 
 /// The data services of one volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,7 +80,7 @@ pub struct Services {
     pub filters: Vec<FilterSpec>,
     /// The volume's further settings. Level 8.
     #[serde(skip_serializing_if = "crate::map::is_default")]
-    pub extra: ExtraOptions,
+    pub extra: StoredOptions,
     /// Why the clone is flattened. Level 8.
     #[serde(skip_serializing_if = "crate::map::is_default")]
     pub flattening: Flattening,

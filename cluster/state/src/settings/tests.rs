@@ -13,10 +13,8 @@ fn all_set() -> VolumeOptions {
         compression: Some(Compression::Lz4),
         labels: [("tier".into(), "gold".into())].into(),
         filters: vec!["audit".parse().unwrap()],
-        extra: ExtraOptions {
-            no_flatten: Some(true),
-            guarantee: Some(true),
-        },
+        no_flatten: Some(true),
+        guarantee: Some(true),
     }
 }
 
@@ -25,7 +23,8 @@ fn a_clone_keeps_its_place_and_a_restore_its_labels() {
     let unset = VolumeOptions::default();
     let clone = VolumeOptions {
         labels: unset.labels,
-        extra: unset.extra.clone(),
+        no_flatten: None,
+        guarantee: None,
         ..all_set()
     };
     assert_eq!(all_set().inherited(Derivation::Clone), clone);
@@ -37,7 +36,8 @@ fn a_clone_keeps_its_place_and_a_restore_its_labels() {
     };
     assert_eq!(all_set().inherited(Derivation::Move), moved);
     let restored = VolumeOptions {
-        extra: unset.extra,
+        no_flatten: None,
+        guarantee: None,
         ..moved
     };
     assert_eq!(all_set().inherited(Derivation::Restore), restored);
@@ -60,12 +60,13 @@ fn another_pool_brings_its_own_erasure_code() {
 
 #[test]
 fn each_parameter_sets_an_option_of_its_level() {
-    for parameter in ExtraOptions::PARAMETERS {
-        let mut extra = ExtraOptions::default();
-        assert!(extra.set(parameter, "?").unwrap().unwrap_err().contains("`?`"));
-        assert_eq!(extra.level(), Level::INITIAL);
-        extra.set(parameter, "True").unwrap().unwrap();
-        assert!(extra.level() >= Level::PROTECTION, "{parameter}");
+    for parameter in VolumeOptions::PARAMETERS {
+        let mut options = VolumeOptions::default();
+        assert!(options.set(parameter, "?").unwrap().unwrap_err().contains("`?`"));
+        assert_eq!(options.stored().level(), Level::INITIAL);
+        options.set(parameter, "True").unwrap().unwrap();
+        assert!(options.stored().level() >= Level::PROTECTION, "{parameter}");
+        assert_eq!(VolumeOptions::from(&options.stored()), options);
     }
-    assert_eq!(ExtraOptions::default().set("other", "true"), None);
+    assert_eq!(VolumeOptions::default().set("other", "true"), None);
 }

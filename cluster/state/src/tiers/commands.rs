@@ -12,7 +12,6 @@ use crate::map::Pool;
 use crate::model::Operation;
 use crate::replay::OldFeature;
 use crate::rule::{PlacementCommand, check_shards};
-use crate::settings::Derivation;
 use crate::{ClusterState, Command, Refusal, Reply};
 
 /// A change to the drives that a pool or a volume uses.
@@ -152,7 +151,6 @@ impl ClusterState {
         let volume = self.volume_mut(id)?;
         if has_protection {
             let services = &mut volume.services;
-            services.extra = services.extra.clone().inherited(Derivation::Move);
             let is_clone = services.cloned_from().is_some();
             let flattening = &mut services.flattening;
             if origin.is_none() {

@@ -301,7 +301,7 @@ macro_rules! with_volume_options {
                 options.pool = self.pool.clone().map(|pool| pool.0);
                 (options.geometry, options.no_redundancy) = (self.ec.as_ref().map(|ec| ec.0), self.no_redundancy);
                 (options.encrypt, options.compression) = (self.encrypt, self.compression.as_ref().map(|codec| codec.0));
-                options.extra.guarantee = self.guarantee;
+                options.guarantee = self.guarantee;
                 for filter in &self.filters {
                     options.filters.push(filter.0.parse().map_err(|error: String| Failure::conflict(error))?);
                 }
@@ -351,14 +351,20 @@ async fn create(call: Call, new: NewVolume) -> Result<Created<VolumeInfo>> {
         (None, None) => return Err(Failure::conflict("give `size_bytes`, or `clone_of` for a clone")),
     };
     let mut options = new.options()?;
-    options.extra.no_flatten = new.no_flatten;
-    spec.apply(&options);
+    options.no_flatten = new.no_flatten;
+    spec.options.overlay(&options);
     if new.pool_parity && options.geometry.is_none() {
         client.raise_to_pool_parity(&mut spec).await?;
     }
-    spec.block_bytes = new.block_bytes.as_ref().map_or(spec.block_bytes, |bytes| bytes.0);
+    spec.options.block_bytes = Some(
+        new.block_bytes
+            .as_ref()
+            .map_or(spec.block_bytes(), |bytes| bytes.0),
+    );
     let labels = new.labels.iter().flat_map(|labels| labels.0.clone());
-    spec.labels.extend(labels.map(|(key, value)| (key, value.0)));
+    spec.options
+        .labels
+        .extend(labels.map(|(key, value)| (key, value.0)));
     let ensured = match source {
         Some((volume, snapshot)) => client.clone_volume_if_not_exists(volume, snapshot, &spec).await?,
         None => client.create_volume_if_not_exists(&spec).await?,
@@ -403,8 +409,8 @@ async fn change(call: Call, given: Change) -> Result<Warned<Json<VolumeInfo>>> {
         compression: given.compression.map(|codec| codec.0),
         ..VolumeChange::default()
     };
-    change.extra.no_flatten = given.no_flatten;
-    change.extra.guarantee = given.guarantee;
+    change.no_flatten = given.no_flatten;
+    change.guarantee = given.guarantee;
     change.qos.max_iops = given.max_iops.map(|limit| limit.0);
     change.qos.max_bytes_per_second = given.max_bytes_per_second.map(|limit| limit.0);
     change.qos.burst_ms = given.burst_ms.map(|burst| burst.0);

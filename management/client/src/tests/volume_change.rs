@@ -108,7 +108,7 @@ fn missing_feature_changes_nothing() {
     expect_no_change(
         state,
         &Role::Administrator,
-        &change(|change| change.extra.guarantee = Some(true)),
+        &change(|change| change.guarantee = Some(true)),
         "weft upgrade finish",
     );
 }

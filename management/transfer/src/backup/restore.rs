@@ -241,6 +241,7 @@ impl Backups {
         let map = client.map_with(name).await?;
         let mut spec = VolumeSpec::with_options(name, inherited(backup, how));
         if let Some(filter) = spec
+            .options
             .filters
             .iter()
             .find(|filter| !map.nodes.values().any(|node| node.has_filter(filter)))
@@ -255,14 +256,14 @@ impl Backups {
             pool: original_pool(&map, &manifest),
             geometry: backup.geometry,
         };
-        spec.apply(&original.place_copy(&map, options)?);
-        if spec.size_bytes < backup.size_bytes {
+        spec.options.overlay(&original.place_copy(&map, options)?);
+        if spec.size_bytes() < backup.size_bytes {
             return refused(message!(
                 "--size is less than the backup's {}",
                 format_bytes(backup.size_bytes)
             ));
         }
-        if let Some(warning) = client.check_room_for_copy(&spec.pool, backup.size_bytes).await? {
+        if let Some(warning) = client.check_room_for_copy(spec.pool(), backup.size_bytes).await? {
             observer.note(&warning);
         }
         let volume = client
@@ -312,7 +313,7 @@ impl Backups {
         }
         Ok(Restored {
             volume: name.to_owned(),
-            bytes: spec.size_bytes,
+            bytes: spec.size_bytes(),
             backup: backup.name.to_string(),
             skipped: joined(sink.skipped.take()),
         })
