@@ -668,7 +668,14 @@ pub(crate) fn volume_named<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Vo
                 .deletion()
                 .is_some_and(|trashed| trashed.name == name)
         });
-        Error::missing("volume", name).with_hint(if is_trashed {
+        let unfinished = map.existing_volumes().find(|volume| {
+            let filling = volume.services.filling.as_ref();
+            filling.is_some_and(|filling| filling.name == name)
+        });
+        Error::missing("volume", name).with_hint(if let Some(unfinished) = unfinished {
+            let other = &unfinished.name;
+            message!("its import or restore has not finished; see `weft volume show {other}`")
+        } else if is_trashed {
             message!("it is in the trash; `weft trash restore {name}` brings it back")
         } else {
             message!("see `weft volume list`")

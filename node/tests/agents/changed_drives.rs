@@ -180,7 +180,7 @@ fn swapped_drives_serve_where_they_are_and_a_copy_does_not() {
             fs::rename(from, to).unwrap();
         }
         [1, 2].into_iter().for_each(|node| agents.start(node).unwrap());
-        wait_for_drive(&agents, "n2-drive1", "domain", home);
+        wait_for_drive(&agents, "n2-drive1", "node", home);
         wait_until_healthy(&agents);
         expect_data(&agents, 0, &subnqn, round - 1);
         write(&agents, 0, &subnqn, round);
@@ -207,7 +207,7 @@ fn swapped_drives_serve_where_they_are_and_a_copy_does_not() {
     fs::rename(&aside, &second).unwrap();
     agents.start(1).unwrap();
     wait_for_health(&agents, "n3-drive1 of node n3");
-    wait_for_drive(&agents, "n3-drive1", "domain", "n3");
+    wait_for_drive(&agents, "n3-drive1", "node", "n3");
     expect_data(&agents, 0, &subnqn, 4);
 }
 
@@ -253,8 +253,8 @@ fn the_space_that_a_drive_has_gained_is_used() {
         .iter()
         .for_each(|path| open(path).set_len(258 * MIB).unwrap());
     agents.start(0).unwrap();
-    wait_for_drive(&agents, "n1-drive1", "bytes", 256 * MIB);
-    wait_for_drive(&agents, "n2-drive1", "bytes", 256 * MIB);
+    wait_for_drive(&agents, "n1-drive1", "size_bytes", 256 * MIB);
+    wait_for_drive(&agents, "n2-drive1", "size_bytes", 256 * MIB);
     wait_for_log(&agents, 1, "drive has grown");
     wait_for_event(&agents, "drive_grown");
     assert_eq!(add(&agents, 1, &paths[1], &[]).unwrap()["bytes"], 256 * MIB);
@@ -324,7 +324,7 @@ fn an_added_drive_keeps_its_data_when_its_server_loses_its_data_directory() {
     common::run(&agents, "drive drain n3-drive1 --wait");
     let drives = common::run(&agents, "drive list");
     let mut drives = drives.as_array().unwrap().iter();
-    let id = drives.find(|drive| drive["info"]["name"] == "n3-more").unwrap()["id"].clone();
+    let id = drives.find(|drive| drive["info"]["name"] == "n3-more").unwrap()["info"]["id"].clone();
 
     agents.kill(2).unwrap();
     fs::remove_dir_all(&agents.list[2].config.data_dir).unwrap();

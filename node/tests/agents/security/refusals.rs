@@ -374,7 +374,7 @@ fn every_caller_without_the_right_is_refused_logged_and_counted() {
     expect_failure(
         &with(&reader, &["volume", "delete", "other", "--force"]),
         4,
-        "may not propose",
+        "may not make this request (`weft volume delete`)",
     );
     expect_failure(&as_other(&agents, &["status"]), 4, "--credential");
     assert_eq!(actors_of(&agents, "volume_created"), ["admin", "operator"]);
