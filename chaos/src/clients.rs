@@ -3,7 +3,7 @@
 //! Two kinds, which share the volumes and read everywhere:
 //!
 //! - **Multipath hosts** reach a volume over every node, retry, and must never see an error. As their initiator asks,
-//!   no write is started to a block while an older one to it has no answer; they keep that among each other, as a
+//!   no write is started to a block while an older one to it has no completion; they keep that among each other, as a
 //!   cluster file system's lock manager would. So a write that is sent twice cannot undo a later one by the host's own
 //!   doing, and whatever undoes it is the fabric's.
 //! - **Plain hosts** have one path, to one node, and do not retry: each write is sent once and may end Unknown. They
@@ -49,7 +49,7 @@ const TASKS: u16 = 3;
 const PLAIN_HOSTS: u16 = 4;
 /// Longest command, in blocks.
 const COMMAND_BLOCKS_MAX: u32 = 32;
-/// A host waits this long for an answer before the run calls the command stuck: far more than any retry takes.
+/// A host waits this long for a completion before the run calls the command stuck: far more than any retry takes.
 const STUCK: Duration = Duration::from_secs(120);
 /// A host goes on trying for so long: a machine that stands still is no error.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(100);
@@ -79,9 +79,9 @@ pub struct Watch {
     pub began: Instant,
     /// Ends the clients after the command each has in flight.
     pub stop: AtomicBool,
-    /// Commands answered so far.
-    pub answered: AtomicU64,
-    /// What the locked blocks hold, as the answers to their writes say.
+    /// Commands completed so far.
+    pub completed: AtomicU64,
+    /// What the locked blocks hold, as the completions of their writes say.
     pub mirror: Mirror,
     /// While this is set, the clients submit no commands.
     pub paused: AtomicBool,
@@ -97,7 +97,7 @@ impl Watch {
         Ok(Self {
             began,
             stop: AtomicBool::new(false),
-            answered: AtomicU64::new(0),
+            completed: AtomicU64::new(0),
             mirror: Mirror::new(VOLUME_BYTES)?,
             paused: AtomicBool::new(false),
             paths: Mutex::default(),
@@ -135,17 +135,17 @@ impl Watch {
 pub struct Harvest {
     /// One record for each block of each command.
     pub history: Vec<Record>,
-    /// Errors that a multipath host saw, and answers no host may get.
+    /// Errors that a multipath host saw, and completions no host may get.
     pub io_errors: Vec<String>,
     /// Errors that plain hosts saw, by name: their business is to see some.
     pub plain_errors: BTreeMap<String, u64>,
     /// Commands that ended Unknown.
     pub unknown: u64,
-    /// Commands answered with success.
+    /// Commands completed with success.
     pub commands: u64,
     /// Commands that multipath hosts sent again.
     pub retries: u64,
-    /// The longest a multipath host waited for an answer, and when it asked.
+    /// The longest a multipath host waited for a completion, and when it asked.
     pub longest: (Duration, Duration),
 }
 
@@ -248,12 +248,12 @@ pub fn run(
         }
         let mut harvest = harvest.take();
         harvest.retries = paths.iter().map(|host| host.retries()).sum();
-        let answered = harvest
+        let completed = harvest
             .history
             .iter()
             .filter(|record| record.outcome == Outcome::Ok);
-        let answered: BTreeSet<u16> = answered.map(|record| record.client).collect();
-        let silent = (1..=clients).filter(|client| !answered.contains(client));
+        let completed: BTreeSet<u16> = completed.map(|record| record.client).collect();
+        let silent = (1..=clients).filter(|client| !completed.contains(client));
         harvest
             .io_errors
             .extend(silent.map(|client| format!("client {client} never got an answer")));
@@ -322,7 +322,7 @@ impl Plain {
         }
     }
 
-    /// What is connected, if the node answers now. Another node takes the place of one that has left the cluster.
+    /// What is connected, if the node responds now. Another node takes the place of one that has left the cluster.
     async fn namespace(&self, watch: &Watch) -> Option<Rc<Namespace>> {
         let known = self.namespace.borrow().clone();
         if let Some(known) = known.filter(|known| known.controller().closed_reason().is_none()) {
@@ -426,15 +426,15 @@ impl Client {
         let is_timed = matches!(self.through, Through::Multipath(_)) && self.id != READ_BACK;
         let timeline = &self.watch.timeline;
         let ticket = is_timed.then(|| timeline.submit(self.volume, action == Action::Write));
-        let answer = self.submit(&*device, action, start, count);
-        let answer = tokio::time::timeout(STUCK, answer).await;
+        let completion = self.submit(&*device, action, start, count);
+        let completion = tokio::time::timeout(STUCK, completion).await;
         let completed_ns = self.watch.now_ns();
         if let Some(ticket) = ticket {
-            timeline.complete(ticket, matches!(answer, Ok(Ok(_))));
+            timeline.complete(ticket, matches!(completion, Ok(Ok(_))));
         }
-        self.watch.answered.fetch_add(1, Ordering::Relaxed);
+        self.watch.completed.fetch_add(1, Ordering::Relaxed);
         let waited = Duration::from_nanos(completed_ns - invoked_ns);
-        let (outcome, data) = self.judge(answer.ok(), (action, start, count), waited, invoked_ns);
+        let (outcome, data) = self.judge(completion.ok(), (action, start, count), waited, invoked_ns);
         self.mirror(action, start, count, outcome, &data);
         for index in 0..count {
             let block = Block {
@@ -467,7 +467,7 @@ impl Client {
         }
     }
 
-    /// Does to the mirror file what the answer says was done to the volume; what is read back when nobody writes any more
+    /// Does to the mirror file what the completion says was done to the volume; what is read back when nobody writes any more
     /// is compared with it.
     fn mirror(&self, action: Action, start: u32, count: u32, outcome: Outcome, data: &Bytes) {
         let (mirror, volume) = (&self.watch.mirror, self.volume);
@@ -514,10 +514,10 @@ impl Client {
         Io::running(async move { done.await.map(|()| Bytes::new()) })
     }
 
-    /// Counts an answer; `None` is none at all.
+    /// Counts a completion; `None` is none at all.
     fn judge(
         &self,
-        answer: Option<Result<Bytes, BlockError>>,
+        completion: Option<Result<Bytes, BlockError>>,
         what: (Action, u32, u32),
         waited: Duration,
         invoked_ns: u64,
@@ -528,7 +528,7 @@ impl Client {
         if multipath && waited > harvest.longest.0 {
             harvest.longest = (waited, at);
         }
-        let (outcome, error) = match answer {
+        let (outcome, error) = match completion {
             Some(Ok(data)) => {
                 harvest.commands += 1;
                 return (Outcome::Ok, data);

@@ -96,10 +96,10 @@ pub fn monitor(path: &Path, command: &serde_json::Value) -> anyhow::Result<serde
         writeln!(stream, "{command}")?;
         loop {
             let line = lines.next().context("the monitor hung up")??;
-            let answer: serde_json::Value = serde_json::from_str(&line)?;
-            ensure!(answer.get("error").is_none(), "{command}: {line}");
+            let reply: serde_json::Value = serde_json::from_str(&line)?;
+            ensure!(reply.get("error").is_none(), "{command}: {line}");
             // Skip the greeting and events, which arrive between the results.
-            if let Some(result) = answer.get("return") {
+            if let Some(result) = reply.get("return") {
                 return Ok(result.clone());
             }
         }

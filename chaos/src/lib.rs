@@ -3,7 +3,7 @@
 //! - `guest` (`src/bin/guest`): the Linux kernel as a host of a volume, and its nvmet as a third-party drive, in
 //!   QEMU guests ([`guest`]).
 //! - `chaos` and `weft-chaos` ([`command`]): real agents under a seeded [`nemesis`], [`clients`] that record a [`history`],
-//!   and a [`checker`] that says whether any correct volume could have answered so. A [`scenario`] replaces the nemesis
+//!   and a [`checker`] that says whether any correct volume could have behaved so. A [`scenario`] replaces the nemesis
 //!   with permanent losses or planned changes, and measures how the cluster heals.
 
 pub mod clients;

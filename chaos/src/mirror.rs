@@ -20,7 +20,7 @@ pub struct Mirror {
 
 #[derive(Debug, Default)]
 struct Found {
-    /// Blocks of which nobody knows what they hold: a write of them has no answer.
+    /// Blocks of which nobody knows what they hold: a write of them has no completion.
     doubted: BTreeSet<Block>,
     compared: u64,
     failures: Vec<String>,
@@ -57,7 +57,7 @@ impl Mirror {
         }
     }
 
-    /// A write of a block has no answer.
+    /// A write of a block has no completion.
     pub fn doubt(&self, block: Block) {
         self.with(|found| found.doubted.insert(block));
     }

@@ -180,7 +180,7 @@ impl Association {
         let connections = self.connections.borrow();
         connections
             .iter()
-            .filter_map(|connection| connection.answered())
+            .filter_map(|connection| connection.last_completed())
             .max()
     }
 
@@ -206,8 +206,8 @@ impl Association {
                     expires: false,
                     ..Command::new(submit::keep_alive(), Payload::None)
                 };
-                let answer = admin.submit_at(keep_alive, sent);
-                let reason = match tokio::time::timeout(kato, answer).await {
+                let pending = admin.submit_at(keep_alive, sent);
+                let reason = match tokio::time::timeout(kato, pending).await {
                     Ok(Ok(completion)) if completion.status.is_success() => continue,
                     Ok(Ok(completion)) => CloseReason::KeepAliveRefused(completion.status),
                     Ok(Err(_)) => return,

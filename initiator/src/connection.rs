@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::Sleep;
 use weft_block::jobs::Kind;
-use weft_block::polling::{note_answer, serves_one};
+use weft_block::polling::{note_reply, serves_one};
 use weft_block::reply::{self, Reply};
 use weft_block::stream::{ByteStream as _, LendingStream, Stream, send_queue};
 
@@ -28,7 +28,7 @@ use crate::qpair::{CloseReason, Command, CommandError, Completion, HostQueue, Qu
 pub(crate) type Outcome = Result<Completion, CommandError>;
 
 /// The future of a command's outcome.
-pub(crate) type Answer = reply::Answer<Outcome>;
+pub(crate) type PendingCompletion = reply::Receiver<Outcome>;
 
 /// Most reads of the socket in one poll of the task, so that other tasks get to run. A guess.
 const READS_PER_TURN: usize = 8;
@@ -115,13 +115,13 @@ impl Connection {
     }
 
     /// Submits a command. If the connection has ended, the command fails at once as not sent.
-    pub(crate) fn submit(&self, command: Command) -> Answer {
+    pub(crate) fn submit(&self, command: Command) -> PendingCompletion {
         self.submit_at(command, Instant::now())
     }
 
     /// Like `submit`, for a caller that already has the current time.
-    pub(crate) fn submit_at(&self, command: Command, now: Instant) -> Answer {
-        let (reply, answer) = reply::channel(Err(CommandError::Lost));
+    pub(crate) fn submit_at(&self, command: Command, now: Instant) -> PendingCompletion {
+        let (reply, pending) = reply::channel(Err(CommandError::Lost));
         let mut queue = self.queue.borrow_mut();
         self.is_urgent.set(command.is_urgent);
         with_commands!(&mut *queue, |commands| commands.submit(command, reply, now));
@@ -131,12 +131,12 @@ impl Connection {
             drop(queue);
             self.wake();
         }
-        answer
+        pending
     }
 
     /// Submits a fused pair.
-    pub(crate) fn submit_pair(&self, first: Command, second: Command) -> [Answer; 2] {
-        let [(one, first_answer), (other, second_answer)] =
+    pub(crate) fn submit_pair(&self, first: Command, second: Command) -> [PendingCompletion; 2] {
+        let [(one, first_completion), (other, second_completion)] =
             [(); 2].map(|()| reply::channel(Err(CommandError::Lost)));
         let mut queue = self.queue.borrow_mut();
         let pair = [(first, one), (second, other)];
@@ -144,7 +144,7 @@ impl Connection {
         queue.deliver();
         drop(queue);
         self.wake();
-        [first_answer, second_answer]
+        [first_completion, second_completion]
     }
 
     /// Ends the connection. Commands that have not completed fail.
@@ -172,8 +172,8 @@ impl Connection {
     }
 
     /// Returns when the newest of the completed commands was submitted.
-    pub(crate) fn answered(&self) -> Option<Instant> {
-        with_commands!(&*self.queue.borrow(), |commands| commands.answered())
+    pub(crate) fn last_completed(&self) -> Option<Instant> {
+        with_commands!(&*self.queue.borrow(), |commands| commands.last_completed())
     }
 
     fn wake(&self) {
@@ -210,7 +210,7 @@ async fn drive_rdma(connection: Rc<Connection>) {
         if let Queue::Rdma(commands) = &mut *connection.queue.borrow_mut() {
             let rounds = (0..READS_PER_TURN).take_while(|_| commands.exchange(cx)).count();
             if rounds > 0 {
-                note_answer();
+                note_reply();
             }
             has_more = rounds == READS_PER_TURN;
         }
@@ -291,7 +291,7 @@ impl Socket {
             match self.poll_receive(cx, queue) {
                 Poll::Ready(Ok(false)) => queue.handle_closed(CloseReason::PeerClosed),
                 Poll::Ready(Ok(true)) => {
-                    note_answer();
+                    note_reply();
                     queue.handle_received(Instant::now());
                 }
                 Poll::Ready(Err(error)) => queue.handle_closed(CloseReason::Socket(error.kind())),

@@ -25,7 +25,7 @@ use weft_proto::nvme::status::Status;
 use zerocopy::FromBytes;
 
 use crate::association::{Association, Events};
-use crate::connection::{Answer, Connection};
+use crate::connection::{Connection, PendingCompletion};
 use crate::metrics::{self, Recorder};
 use crate::namespace::Namespace;
 use crate::options::{AdminError, ConnectError, ConnectOptions};
@@ -320,11 +320,11 @@ impl Controller {
         sqe: Sqe,
         payload: Payload,
     ) -> Result<Completion, AdminError> {
-        answered(command, self.admin.submit(Command::new(sqe, payload)).await)
+        check_completion(command, self.admin.submit(Command::new(sqe, payload)).await)
     }
 
     /// Submits a reservation command, on the reservation queue if there is one.
-    pub(crate) fn submit_reservation(&self, command: Command) -> Answer {
+    pub(crate) fn submit_reservation(&self, command: Command) -> PendingCompletion {
         match &self.reservations {
             Some(connection) => connection.submit(command),
             None => self.submit_io(command, Instant::now()),
@@ -332,12 +332,12 @@ impl Controller {
     }
 
     /// Submits an I/O command on the next queue, round robin.
-    pub(crate) fn submit_io(&self, command: Command, now: Instant) -> Answer {
+    pub(crate) fn submit_io(&self, command: Command, now: Instant) -> PendingCompletion {
         self.next_queue().submit_at(command, now)
     }
 
     /// Submits a fused pair on the next queue.
-    pub(crate) fn submit_pair(&self, first: Command, second: Command) -> [Answer; 2] {
+    pub(crate) fn submit_pair(&self, first: Command, second: Command) -> [PendingCompletion; 2] {
         self.next_queue().submit_pair(first, second)
     }
 
@@ -365,7 +365,7 @@ impl Drop for Controller {
     }
 }
 
-fn answered(
+fn check_completion(
     command: &'static str,
     outcome: Result<Completion, CommandError>,
 ) -> Result<Completion, AdminError> {

@@ -382,8 +382,8 @@ impl Paths {
         let mut pause = AGAIN_MIN;
         let mut refused_by = None;
         loop {
-            if let Some((path, answer)) = attempt.take() {
-                match answer.await {
+            if let Some((path, pending)) = attempt.take() {
+                match pending.await {
                     // `Gone` means that this path has lost the namespace. Other paths may still have it.
                     Err(error @ (BlockError::NotReady | BlockError::Unknown | BlockError::Gone)) => {
                         path.doubt();

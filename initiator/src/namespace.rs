@@ -2,7 +2,7 @@
 //!
 //! Commands start when they are asked for, as the block contract wants it. Transfers longer than the controller takes
 //! are split; all parts are waited for before an error is told, so that nothing takes effect after it. Data is moved
-//! where it lies: writes leave from the caller's buffers, a read that one C2HData answers is lent from the buffer it
+//! where it lies: writes leave from the caller's buffers, a read that one C2HData completes is lent from the buffer it
 //! was received in.
 //!
 //! What it does not do: wait for a lost controller, retry, order overlapping writes.
@@ -86,7 +86,7 @@ impl Namespace {
     }
 
     /// Writes that are submitted from now on are not sent after `deadline`, however long they wait for a place in the queue:
-    /// they answer Not Ready then. What only reads does no harm late.
+    /// they return Not Ready then. What only reads does no harm late.
     pub fn set_begin_by(&self, deadline: Instant) {
         self.begin_by.set(Some(deadline));
     }
@@ -135,7 +135,7 @@ impl Namespace {
         // Whether it is too late is never judged by an old look at the clock.
         let at = command.begin_by.map_or_else(recent, |_| Instant::now());
         Started {
-            answer: self.controller.submit_io(command, at),
+            pending: self.controller.submit_io(command, at),
             controller: self.controller.clone(),
             op,
             subject,

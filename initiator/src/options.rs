@@ -154,7 +154,7 @@ pub enum ConnectError {
         /// How.
         status: Status,
     },
-    /// The controller answered with a structure that is cut short or says what cannot be.
+    /// The controller replied with a structure that is cut short or says what cannot be.
     #[error("controller returned malformed data for {command}")]
     Malformed {
         /// Which.
@@ -162,10 +162,10 @@ pub enum ConnectError {
     },
 }
 
-/// Why an Admin command had no useful answer.
+/// Why an Admin command had no useful completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdminError {
-    /// The controller answered with another status than success.
+    /// The controller replied with another status than success.
     #[error("{command}: {status}")]
     Status {
         /// Which.
@@ -173,7 +173,7 @@ pub enum AdminError {
         /// How.
         status: Status,
     },
-    /// The association ended before the answer.
+    /// The association ended before the completion.
     #[error("{command}: {error}")]
     Lost {
         /// Which.
@@ -181,7 +181,7 @@ pub enum AdminError {
         /// Whether it was sent.
         error: CommandError,
     },
-    /// The answer is cut short or says what cannot be.
+    /// The completion is cut short or says what cannot be.
     #[error("{command}: malformed response")]
     Malformed {
         /// Which.

@@ -66,7 +66,7 @@ impl<T> HostQueue<T> {
         Self(Commands::new(TcpWire::new(&options), &options))
     }
 
-    /// Commands that have no answer yet, waiting ones included.
+    /// Commands that have no completion yet, waiting ones included.
     #[must_use]
     pub fn outstanding(&self) -> usize {
         self.0.outstanding()
@@ -130,13 +130,13 @@ impl<T> HostQueue<T> {
         self.0.poll_timeout()
     }
 
-    /// When the youngest of the commands was started that have been answered: what was sent then has arrived.
+    /// When the youngest of the commands was started that have been completed: what was sent then has arrived.
     #[must_use]
-    pub fn answered(&self) -> Option<Instant> {
-        self.0.answered()
+    pub fn last_completed(&self) -> Option<Instant> {
+        self.0.last_completed()
     }
 
-    /// The connection has ended. Commands without an answer complete as lost, or as not sent where no byte of them
+    /// The connection has ended. Commands without a completion end as lost, or as not sent where no byte of them
     /// was handed to the socket, nor will be. Only the first reason counts.
     pub fn handle_closed(&mut self, reason: CloseReason) {
         self.0.handle_closed(reason);

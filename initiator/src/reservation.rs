@@ -34,7 +34,7 @@ pub enum ReservationError {
     /// Not connected, or the connection ended before it was sent: nothing was done.
     #[error("not connected")]
     NotConnected,
-    /// No answer: it may have been done, or may still be.
+    /// No completion: it may have been done, or may still be.
     #[error("outcome unknown")]
     Unknown,
     /// The report is cut short or says what cannot be.
@@ -114,7 +114,7 @@ impl Controller {
             let payload = Payload::In(bytes);
             let command = Command::new(submit::reservation_report(nsid, bytes), payload);
             let outcome = self.submit_reservation(command).await;
-            let data = answered(outcome)?;
+            let data = check_completion(outcome)?;
             let needed = ReservationStatus::bytes_needed(&data).ok_or(ReservationError::Malformed)?;
             let needed = u32::try_from(needed).map_err(|_| ReservationError::Malformed)?;
             if needed <= bytes {
@@ -135,12 +135,12 @@ impl Controller {
         data: &[u8],
     ) -> impl Future<Output = Result<(), ReservationError>> + use<> {
         let payload = Payload::Out([Bytes::copy_from_slice(data)].into());
-        let answer = self.submit_reservation(Command::new(sqe, payload));
-        async move { answered(answer.await).map(drop) }
+        let pending = self.submit_reservation(Command::new(sqe, payload));
+        async move { check_completion(pending.await).map(drop) }
     }
 }
 
-fn answered(outcome: crate::connection::Outcome) -> Result<Bytes, ReservationError> {
+fn check_completion(outcome: crate::connection::Outcome) -> Result<Bytes, ReservationError> {
     match outcome {
         Ok(completion) if completion.status.is_success() => Ok(completion.data),
         Ok(completion) => Err(refused(completion.status)),

@@ -70,22 +70,22 @@ pub(crate) fn block_error(status: Status, subject: Subject) -> BlockError {
         | Status::CONTROLLER_PATH_ERROR
         | Status::HOST_PATH_ERROR
         | Status::HOST_ABORTED
-        | Status::COMMAND_INTERRUPTED => unanswered(subject.effect),
-        Status::DATA_TRANSFER_ERROR if !status.is_dnr() => unanswered(subject.effect),
-        _ if status.is_path_related() => unanswered(subject.effect),
+        | Status::COMMAND_INTERRUPTED => without_completion(subject.effect),
+        Status::DATA_TRANSFER_ERROR if !status.is_dnr() => without_completion(subject.effect),
+        _ if status.is_path_related() => without_completion(subject.effect),
         _ => BlockError::Os { errno: EIO },
     }
 }
 
-/// What a caller is told about a command that has no answer.
+/// What a caller is told about a command that has no completion.
 pub(crate) fn lost(error: CommandError, effect: Effect) -> BlockError {
     match error {
         CommandError::NotSent => BlockError::NotReady,
-        CommandError::Lost => unanswered(effect),
+        CommandError::Lost => without_completion(effect),
     }
 }
 
-fn unanswered(effect: Effect) -> BlockError {
+fn without_completion(effect: Effect) -> BlockError {
     match effect {
         Effect::None => BlockError::NotReady,
         Effect::Writes => BlockError::Unknown,

@@ -50,12 +50,12 @@ use crate::access::denial_reason;
 use crate::actor::Claim;
 use crate::belonging::{self, For};
 use crate::envelope::{self, EnvelopeError, Kind};
-use crate::wire::{Answer, Proposed, Query, QueryOption, Status};
+use crate::wire::{Proposed, Query, QueryOption, QueryReply, Status};
 
 /// The largest message, such as a map or a proposal. Guessed: maps are some hundred KiB.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// Most bands in one reply, at some 200 to 600 bytes each. The reply has to arrive within an [`ATTEMPT`].
-const BANDS_PER_ANSWER: u32 = 8192;
+const BANDS_PER_REPLY: u32 = 8192;
 /// The default deadline of a request, including all its attempts.
 const DEADLINE: Duration = Duration::from_secs(10);
 /// The timeout of an attempt at one member, after which the next member is asked.
@@ -124,7 +124,7 @@ pub enum ClientError {
     },
     /// The reply cannot be decoded, as when the member runs another version.
     #[error("cannot decode the reply of the metadata service: {0}")]
-    Answer(#[from] EnvelopeError),
+    Reply(#[from] EnvelopeError),
     /// The reply is of another kind than the request calls for.
     #[error("unexpected reply from the metadata service")]
     Unexpected,
@@ -148,7 +148,7 @@ pub struct MetadataClient {
 
 /// The result of one attempt at one member.
 enum Attempt<T> {
-    Answered(T),
+    Replied(T),
     Redirected(grpc::Redirect),
 }
 
@@ -279,14 +279,14 @@ impl MetadataClient {
     /// Returns the health of at least the volumes of `scope`.
     pub async fn health_of(&self, scope: &Scope) -> Result<ClusterHealth, ClientError> {
         match self.query_with(Query::Health, QueryOption::Scoped(scope)).await? {
-            Answer::Health(health) => Ok(*health),
+            QueryReply::Health(health) => Ok(*health),
             _ => Err(ClientError::Unexpected),
         }
     }
 
     async fn read_map(&self, option: QueryOption<'_>) -> Result<ClusterMap, ClientError> {
         match self.query_with(Query::Map, option).await? {
-            Answer::Map(map) => {
+            QueryReply::Map(map) => {
                 self.learn(&map);
                 Ok(*map)
             }
@@ -296,10 +296,10 @@ impl MetadataClient {
 
     /// Returns what the owner of the volume's new epoch needs to recover it. `None` unless the volume is recovering.
     pub async fn epoch_grant(&self, volume: VolumeId) -> Result<Option<EpochGrant>, ClientError> {
-        let mut page = BandPage::first(BANDS_PER_ANSWER);
+        let mut page = BandPage::first(BANDS_PER_REPLY);
         let mut whole: Option<EpochGrant> = None;
         loop {
-            let Answer::EpochGrant(grant) = self.query(Query::EpochGrant(volume, page)).await? else {
+            let QueryReply::EpochGrant(grant) = self.query(Query::EpochGrant(volume, page)).await? else {
                 return Err(ClientError::Unexpected);
             };
             let Some(mut grant) = grant else {
@@ -308,7 +308,7 @@ impl MetadataClient {
             let next = page.next(&grant.bands);
             if let Some(mut before) = whole {
                 if before.epoch != grant.epoch {
-                    (whole, page) = (None, BandPage::first(BANDS_PER_ANSWER));
+                    (whole, page) = (None, BandPage::first(BANDS_PER_REPLY));
                     continue;
                 }
                 before.bands.append(&mut grant.bands);
@@ -323,10 +323,10 @@ impl MetadataClient {
 
     /// Returns the volume's current bands, or `None` if there is no such volume.
     pub async fn bands(&self, volume: VolumeId) -> Result<Option<Vec<Band>>, ClientError> {
-        let mut page = BandPage::first(BANDS_PER_ANSWER);
+        let mut page = BandPage::first(BANDS_PER_REPLY);
         let mut whole = Vec::new();
         loop {
-            let Answer::Bands(bands) = self.query(Query::Bands(volume, page)).await? else {
+            let QueryReply::Bands(bands) = self.query(Query::Bands(volume, page)).await? else {
                 return Err(ClientError::Unexpected);
             };
             let Some(bands) = bands else {
@@ -344,7 +344,7 @@ impl MetadataClient {
     /// Returns the status of the Raft group and of the cluster's space.
     pub async fn status(&self) -> Result<Status, ClientError> {
         match self.query(Query::Status).await? {
-            Answer::Status(status) => Ok(*status),
+            QueryReply::Status(status) => Ok(*status),
             _ => Err(ClientError::Unexpected),
         }
     }
@@ -352,7 +352,7 @@ impl MetadataClient {
     /// Like [`Self::status`], after the leader has tested which voters can persist an entry. That takes up to a second.
     pub async fn probed_status(&self) -> Result<Status, ClientError> {
         match self.query_with(Query::Status, QueryOption::ProbeVoters).await? {
-            Answer::Status(status) => Ok(*status),
+            QueryReply::Status(status) => Ok(*status),
             _ => Err(ClientError::Unexpected),
         }
     }
@@ -360,7 +360,7 @@ impl MetadataClient {
     /// Returns the leader's assessment of the cluster's health.
     pub async fn health(&self) -> Result<ClusterHealth, ClientError> {
         match self.query(Query::Health).await? {
-            Answer::Health(health) => Ok(*health),
+            QueryReply::Health(health) => Ok(*health),
             _ => Err(ClientError::Unexpected),
         }
     }
@@ -368,7 +368,7 @@ impl MetadataClient {
     /// Lists the chunks in quarantine that `writer` could release, as of now.
     pub async fn quarantined(&self, writer: IncarnationId) -> Result<Vec<QuarantinedChunk>, ClientError> {
         match self.query(Query::Quarantined(writer)).await? {
-            Answer::Quarantined(chunks) => Ok(chunks),
+            QueryReply::Quarantined(chunks) => Ok(chunks),
             _ => Err(ClientError::Unexpected),
         }
     }
@@ -376,7 +376,7 @@ impl MetadataClient {
     /// Returns up to `limit` events, oldest first: those that follow the sequence number `after`, or else the latest.
     pub async fn events(&self, after: Option<u64>, limit: u32) -> Result<Vec<Event>, ClientError> {
         match self.query(Query::Events { after, limit }).await? {
-            Answer::Events(events) => Ok(events),
+            QueryReply::Events(events) => Ok(events),
             _ => Err(ClientError::Unexpected),
         }
     }
@@ -384,7 +384,7 @@ impl MetadataClient {
     /// Returns the secrets of all hosts and external targets.
     pub async fn host_secrets(&self) -> Result<weft_state::secrets::Secrets, ClientError> {
         match self.query(Query::HostSecrets).await? {
-            Answer::HostSecrets(secrets) => Ok(secrets),
+            QueryReply::HostSecrets(secrets) => Ok(secrets),
             _ => Err(ClientError::Unexpected),
         }
     }
@@ -395,7 +395,7 @@ impl MetadataClient {
         version: MapVersion,
     ) -> Result<weft_state::secrets::Secrets, ClientError> {
         match self.query(Query::SecretsSince(version)).await? {
-            Answer::HostSecrets(secrets) => Ok(secrets),
+            QueryReply::HostSecrets(secrets) => Ok(secrets),
             _ => Err(ClientError::Unexpected),
         }
     }
@@ -407,7 +407,7 @@ impl MetadataClient {
         volume: VolumeId,
     ) -> Result<weft_state::secrets::Secrets, ClientError> {
         match self.query(Query::VolumeSecrets(volume)).await? {
-            Answer::HostSecrets(secrets) => Ok(secrets),
+            QueryReply::HostSecrets(secrets) => Ok(secrets),
             _ => Err(ClientError::Unexpected),
         }
     }
@@ -494,7 +494,7 @@ impl MetadataClient {
         Ok(reply.accepted()?)
     }
 
-    fn query(&self, query: Query) -> BoxFuture<'_, Result<Answer, ClientError>> {
+    fn query(&self, query: Query) -> BoxFuture<'_, Result<QueryReply, ClientError>> {
         self.query_with(query, QueryOption::None)
     }
 
@@ -503,25 +503,25 @@ impl MetadataClient {
         &'a self,
         query: Query,
         option: QueryOption<'a>,
-    ) -> BoxFuture<'a, Result<Answer, ClientError>> {
+    ) -> BoxFuture<'a, Result<QueryReply, ClientError>> {
         self.query_now(query, option).boxed()
     }
 
-    async fn query_now(&self, query: Query, option: QueryOption<'_>) -> Result<Answer, ClientError> {
+    async fn query_now(&self, query: Query, option: QueryOption<'_>) -> Result<QueryReply, ClientError> {
         let request = query_request(query, option);
-        let answer = self
+        let reply = self
             .ask(|mut stub| {
                 let request = request.clone();
                 async move {
                     let reply = stub.query(request).await?.into_inner();
                     attempt(reply.result.map(|result| match result {
-                        grpc::query_reply::Result::Answer(answer) => Ok(answer),
+                        grpc::query_reply::Result::Reply(reply) => Ok(reply),
                         grpc::query_reply::Result::Redirect(redirect) => Err(redirect),
                     }))
                 }
             })
             .await?;
-        open(Kind::QUERY, &answer)
+        open(Kind::QUERY, &reply)
     }
 
     /// Asks the presumed leader, and then searches for the leader, until a reply arrives or the deadline passes. The wait
@@ -564,9 +564,9 @@ impl MetadataClient {
                     }
                 };
                 match outcome {
-                    Ok(Ok(Attempt::Answered(answer))) => {
+                    Ok(Ok(Attempt::Replied(reply))) => {
                         self.leads(&address);
-                        return Ok(answer);
+                        return Ok(reply);
                     }
                     Ok(Ok(Attempt::Redirected(to))) => {
                         last = format!("{address} does not lead");
@@ -724,7 +724,7 @@ pub(crate) fn connect(address: &str, identity: &Identity) -> Option<Channel> {
 
 fn attempt<T>(result: Option<Result<T, grpc::Redirect>>) -> Result<Attempt<T>, tonic::Status> {
     match result {
-        Some(Ok(answer)) => Ok(Attempt::Answered(answer)),
+        Some(Ok(reply)) => Ok(Attempt::Replied(reply)),
         Some(Err(redirect)) => Ok(Attempt::Redirected(redirect)),
         None => Err(tonic::Status::internal("an empty answer")),
     }

@@ -3,7 +3,7 @@
 //! A script of everything that openraft asks of its storage runs once over real files, with a journal of every call
 //! that changes one. Then, for each prefix of the journal, the files are made again as a crash there may leave them:
 //! all of what was not synced, none of it, and subsets of it by seed. Log and state machine are opened on them, as
-//! openraft does at a start, and compared with the model: what was answered is there, of what was under way all or a
+//! openraft does at a start, and compared with the model: what was acknowledged is there, of what was under way all or a
 //! beginning, nothing else; and the log goes on.
 //!
 //! sled is not modelled: what it has counts only until the machine starts again, so every start here finds it empty.
@@ -66,7 +66,7 @@ fn entry(term: u64, index: u64) -> Entry {
     )
 }
 
-/// What has been asked for and answered.
+/// What has been asked for and acknowledged.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Model {
     vote: Option<Vote>,
@@ -229,22 +229,22 @@ fn state_at(last: Option<LogId>) -> ClusterState {
     state
 }
 
-/// Opens what a crash left, and compares it with what was answered before it and what was under way.
-async fn judge(directory: &Path, answered: &Model, under_way: &Model, what: &str) {
+/// Opens what a crash left, and compares it with what was acknowledged before it and what was under way.
+async fn judge(directory: &Path, acknowledged: &Model, under_way: &Model, what: &str) {
     let mut member = Member::open(directory);
     let either =
         |found: bool, name: &str| assert!(found, "{what}: {name} is neither as answered nor as asked for");
     let vote = member.log.read_vote().await.unwrap();
-    either(vote == answered.vote || vote == under_way.vote, "the vote");
+    either(vote == acknowledged.vote || vote == under_way.vote, "the vote");
     let purged = member.log.get_log_state().await.unwrap().last_purged_log_id;
     either(
-        purged == answered.purged || purged == under_way.purged,
+        purged == acknowledged.purged || purged == under_way.purged,
         "the purged position",
     );
     let snapshot = member.machine.get_current_snapshot().await.unwrap();
     let snapshot = snapshot.and_then(|snapshot| snapshot.meta.last_log_id);
     either(
-        snapshot == answered.snapshot || snapshot == under_way.snapshot,
+        snapshot == acknowledged.snapshot || snapshot == under_way.snapshot,
         "the snapshot",
     );
     assert!(
@@ -260,7 +260,7 @@ async fn judge(directory: &Path, answered: &Model, under_way: &Model, what: &str
             .map(|(_, entry)| entry.clone())
             .collect()
     };
-    let (before, after) = (from(answered), from(under_way));
+    let (before, after) = (from(acknowledged), from(under_way));
     let grows = found.starts_with(&before) && after.starts_with(&found);
     either(found == before || found == after || grows, "the log");
 
@@ -295,7 +295,7 @@ async fn judge(directory: &Path, answered: &Model, under_way: &Model, what: &str
 }
 
 #[test]
-fn a_crash_after_any_effect_of_raft_storage_loses_nothing_that_was_answered() {
+fn a_crash_after_any_effect_of_raft_storage_loses_nothing_acknowledged() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(async {
         let source = tempfile::tempdir().unwrap();
@@ -303,23 +303,26 @@ fn a_crash_after_any_effect_of_raft_storage_loses_nothing_that_was_answered() {
         journal::begin(root);
         let mut member = Member::open(root);
         let mut model = Model::default();
-        // Effects at each answer, the model from then on, and the step that was answered.
-        let mut answers = vec![(journal::len(root), model.clone(), "the beginning".to_owned())];
+        // Effects at each acknowledgement, the model from then on, and the step that was acknowledged.
+        let mut acknowledgements = vec![(journal::len(root), model.clone(), "the beginning".to_owned())];
         for step in SCRIPT {
             member.take(*step, &mut model).await;
-            answers.push((journal::len(root), model.clone(), format!("{step:?}")));
+            acknowledgements.push((journal::len(root), model.clone(), format!("{step:?}")));
         }
         drop(member);
         let effects = journal::end(root);
         let mut points: BTreeMap<&str, u64> = BTreeMap::new();
         let mut crashes = 0;
         for count in 0..=effects.len() {
-            let next = answers
+            let next = acknowledgements
                 .iter()
                 .position(|(at, ..)| *at > count)
-                .unwrap_or(answers.len() - 1);
-            let answered = answers.iter().rposition(|(at, ..)| *at <= count);
-            let (before, after) = (answered.map(|index| &answers[index].1), &answers[next]);
+                .unwrap_or(acknowledgements.len() - 1);
+            let acknowledged = acknowledgements.iter().rposition(|(at, ..)| *at <= count);
+            let (before, after) = (
+                acknowledged.map(|index| &acknowledgements[index].1),
+                &acknowledgements[next],
+            );
             let none = Model::default();
             let kind = after.2.split([' ', '(']).next().unwrap_or_default();
             *points.entry(kind).or_default() += 1;

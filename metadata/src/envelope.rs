@@ -45,7 +45,7 @@ impl Kind {
     pub(crate) const PART: Self = Self(2);
     /// A proposal of a client, and its reply.
     pub(crate) const PROPOSAL: Self = Self(3);
-    /// A query of a client, and its answer.
+    /// A query of a client, and its reply.
     pub(crate) const QUERY: Self = Self(4);
     /// The cluster map.
     pub(crate) const MAP: Self = Self(5);

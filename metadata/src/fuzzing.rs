@@ -30,7 +30,7 @@ use crate::raft::messages::{
     self, AppendReply, AppendRequest, SnapshotHead, SnapshotReply, TransferReply, TransferRequest, VoteReply,
 };
 use crate::raft::types::{SnapshotMeta, Vote};
-use crate::wire::{Answer, Proposed, Query, SecurityRequest};
+use crate::wire::{Proposed, Query, QueryReply, SecurityRequest};
 
 /// Bytes of an envelope before its body.
 pub const ENVELOPE_HEADER_BYTES: usize = 24;
@@ -67,7 +67,7 @@ pub fn envelope(kind: u8, bytes: &[u8], sealed: bool) {
             // Callers without a certificate can send this one.
             Judge::new(bytes, sealed).judge::<SecurityRequest>(Kind::PROPOSAL);
         }
-        7 => judge.judge::<Answer>(Kind::QUERY),
+        7 => judge.judge::<QueryReply>(Kind::QUERY),
         8 => {
             judge.judge::<ClusterMap>(Kind::MAP);
             if let Some(delta) = Judge::new(bytes, sealed).open::<MapDelta>(Kind::DELTA) {
@@ -316,7 +316,7 @@ pub fn envelope_seeds() -> Vec<(u8, Vec<u8>)> {
     };
     seeds.push((6, envelope::seal(Kind::PROPOSAL, &enable)));
     let grant = state.epoch_grant(VolumeId(1), BandPage::ALL);
-    seeds.push((7, envelope::seal(Kind::QUERY, &Answer::EpochGrant(grant))));
+    seeds.push((7, envelope::seal(Kind::QUERY, &QueryReply::EpochGrant(grant))));
     seeds.push((8, envelope::seal(Kind::MAP, &state.map)));
     let mut later = state.map.head();
     later.version.0 += 1;

@@ -11,7 +11,7 @@
 //! - [`transport`]: connections with TLS; [`access`]: who may make which call.
 //!
 //! Architecture invariant: metadata is off the data path. It is asked per band, per root and per change of owner,
-//! never per I/O; and what it has answered survives the restart of any or all members.
+//! never per I/O; and what it has acknowledged survives the restart of any or all members.
 
 // The fuzzer knocks at neither `client` nor `service`, and they are most of what there is to compile.
 #![cfg_attr(

@@ -3,7 +3,7 @@
 //! ```text
 //!  openraft ──► LogStore ──► cache (entries not purged; read by everybody)
 //!                  │
-//!                  └──► writer thread: all writes that wait ──► one write, one fdatasync ──► answers
+//!                  └──► writer thread: all writes that wait ──► one write, one fdatasync ──► acknowledgements
 //! ```
 //!
 //! - [`record`], [`wal`]: the files;
@@ -93,7 +93,7 @@ impl Cache {
         }
     }
 
-    /// Applies a record found at open; answers the index of an entry.
+    /// Applies a record found at open; returns the index of an entry.
     fn replay(&mut self, kind: RecordKind, body: &[u8]) -> io::Result<u64> {
         match kind {
             RecordKind::SEGMENT => self.head = decode(body)?,
@@ -154,15 +154,15 @@ impl LogStore {
     }
 
     async fn write_and_wait(&self, write: Write) -> io::Result<()> {
-        let (done, answer) = oneshot::channel();
+        let (done, flushed) = oneshot::channel();
         self.writer.send(Job {
             write,
             done: Done::Waiter(done),
         })?;
         self.timing.set_blocking(true);
-        let answer = answer.await;
+        let flushed = flushed.await;
         self.timing.set_blocking(false);
-        answer.map_err(|_| writer::stopped())?
+        flushed.map_err(|_| writer::stopped())?
     }
 }
 

@@ -405,7 +405,7 @@ impl MetadataService {
     pub fn is_initialized(&self) -> BoxFuture<'_, Result<bool, ServiceError>> {
         let initialized = self.raft.is_initialized();
         initialized
-            .map(|answer| answer.map_err(|error| ServiceError::Raft(error.to_string())))
+            .map(|reply| reply.map_err(|error| ServiceError::Raft(error.to_string())))
             .boxed()
     }
 

@@ -1,6 +1,6 @@
 //! The state machine: the state in memory, snapshots in files, and parts of the state in sled.
 //!
-//! What was answered is in the log, which is durable before it counts; a log is purged only up to a snapshot, and a
+//! What was acknowledged is in the log, which is durable before it counts; a log is purged only up to a snapshot, and a
 //! snapshot counts once its file has been synced ([`snapshots`]). What sled has spares a restart most of the replay
 //! ([`parts`]), and nothing rests on it.
 //!
@@ -224,7 +224,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let (mut answers, mut changed) = (Vec::new(), Changed::default());
+        let (mut replies, mut changed) = (Vec::new(), Changed::default());
         while let Some((entry, responder)) = entries.try_next().await? {
             let log_id = entry.log_id;
             let reply = self.shared.write(|inner| {
@@ -243,12 +243,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 }
             });
             check_level(self.shared.level())?;
-            answers.extend(responder.map(|responder| (responder, reply)));
+            replies.extend(responder.map(|responder| (responder, reply)));
         }
         self.parts.store_if_due(&self.shared).await?;
-        // The map is out before the answer: whoever proposed a change finds it in the map it watches here.
+        // The map is out before the reply: whoever proposed a change finds it in the map it watches here.
         self.shared.publish(&changed);
-        for (responder, reply) in answers {
+        for (responder, reply) in replies {
             responder.send(reply);
         }
         let (index, version) = self.shared.write(|inner| {

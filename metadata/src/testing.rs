@@ -1,6 +1,6 @@
 //! A stand-in for the leader of an open cluster, so that a test can run a real client against a state of its own.
 //!
-//! The stand-in has no Raft and no agents. It applies operators' commands with [`ClusterState::apply`], and answers queries as
+//! The stand-in has no Raft and no agents. It applies operators' commands with [`ClusterState::apply`], and serves queries as
 //! the service does. The test plays the agents: it changes the state and the reports through [`StandIn::lock`].
 
 use std::io;
@@ -143,8 +143,8 @@ impl Metadata for Service {
         let query: Query = envelope::open(Kind::QUERY, &request.get_ref().query)
             .map_err(|error| GrpcStatus::invalid_argument(error.to_string()))?;
         let leader = self.lock();
-        let answer = query.answer(&leader.state, || leader.status(), || leader.health());
-        let result = grpc::query_reply::Result::Answer(envelope::seal(Kind::QUERY, &answer));
+        let reply = query.evaluate(&leader.state, || leader.status(), || leader.health());
+        let result = grpc::query_reply::Result::Reply(envelope::seal(Kind::QUERY, &reply));
         Ok(Response::new(grpc::QueryReply { result: Some(result) }))
     }
 

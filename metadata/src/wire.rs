@@ -1,4 +1,4 @@
-//! What clients ask of the metadata service and what it answers, inside the envelopes that gRPC carries.
+//! What clients ask of the metadata service and its replies, inside the envelopes that gRPC carries.
 
 use std::collections::BTreeMap;
 
@@ -57,16 +57,16 @@ pub(crate) enum SecurityRequest {
     },
 }
 
-/// What the security service answers.
+/// A reply of the security service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum SecurityAnswer {
+pub(crate) enum SecurityReply {
     TrustList(Box<TrustList>),
     Map(Box<ClusterMap>),
     Joined(NodeId, Box<TrustList>),
     Refused(Refusal),
 }
 
-impl SecurityAnswer {
+impl SecurityReply {
     pub(crate) fn message_mut(&mut self) -> Option<&mut weft_message::Message> {
         match self {
             Self::Refused(refusal) => refusal.message_mut(),
@@ -102,31 +102,31 @@ pub(crate) enum Query {
 }
 
 impl Query {
-    /// Returns the answer from `state`. The caller provides the two answers that need more than the state.
-    pub(crate) fn answer(
+    /// Returns the reply from `state`. The caller provides the two replies that need more than the state.
+    pub(crate) fn evaluate(
         self,
         state: &ClusterState,
         status: impl FnOnce() -> Status,
         health: impl FnOnce() -> ClusterHealth,
-    ) -> Answer {
+    ) -> QueryReply {
         match self {
-            Self::Map => Answer::Map(Box::new(state.map.clone())),
-            Self::EpochGrant(volume, page) => Answer::EpochGrant(state.epoch_grant(volume, page)),
-            Self::Bands(volume, page) => Answer::Bands(state.bands(volume, page)),
-            Self::Quarantined(writer) => Answer::Quarantined(state.quarantined(writer)),
-            Self::Events { after, limit } => Answer::Events(state.history.list(after, limit as usize)),
-            Self::HostSecrets => Answer::HostSecrets(state.secrets.clone()),
-            Self::VolumeSecrets(volume) => Answer::HostSecrets(state.secrets_of_hosts(volume, None)),
+            Self::Map => QueryReply::Map(Box::new(state.map.clone())),
+            Self::EpochGrant(volume, page) => QueryReply::EpochGrant(state.epoch_grant(volume, page)),
+            Self::Bands(volume, page) => QueryReply::Bands(state.bands(volume, page)),
+            Self::Quarantined(writer) => QueryReply::Quarantined(state.quarantined(writer)),
+            Self::Events { after, limit } => QueryReply::Events(state.history.list(after, limit as usize)),
+            Self::HostSecrets => QueryReply::HostSecrets(state.secrets.clone()),
+            Self::VolumeSecrets(volume) => QueryReply::HostSecrets(state.secrets_of_hosts(volume, None)),
             Self::SecretsSince(version) => {
                 let changed = state.secrets.iter().filter(|(_, held)| held.version >= version);
-                Answer::HostSecrets(
+                QueryReply::HostSecrets(
                     changed
                         .map(|(holder, held)| (holder.clone(), held.clone()))
                         .collect(),
                 )
             }
-            Self::Status => Answer::Status(Box::new(status())),
-            Self::Health => Answer::Health(Box::new(health())),
+            Self::Status => QueryReply::Status(Box::new(status())),
+            Self::Health => QueryReply::Health(Box::new(health())),
         }
     }
 }
@@ -139,9 +139,9 @@ pub(crate) enum QueryOption<'a> {
     ProbeVoters,
 }
 
-/// What a query answers, in the same order.
+/// The replies to the queries, in the same order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Answer {
+pub(crate) enum QueryReply {
     /// To [`Query::Map`].
     Map(Box<ClusterMap>),
     /// To [`Query::EpochGrant`]; `None` unless the volume is recovering.

@@ -11,7 +11,7 @@ use crate::spread::{choose, mix, place};
 use crate::survivable::Survivable;
 use crate::topology::{Domain, DomainLevel, Drive, Home, Topology};
 
-/// Proposes up to `request.count` bands; fewer when space ends within the batch, in which case the answer holds as
+/// Proposes up to `request.count` bands; fewer when space ends within the batch, in which case the result holds as
 /// many as fit: for domains of nodes or racks, that is as many as fit in any way.
 ///
 /// Where fewer than k + m domains have space, k shrinks, down to `request.k_min`; m and the distance of shards never

@@ -1,4 +1,4 @@
-//! What is asked of placement, and what it answers.
+//! What is asked of placement, and what it returns.
 
 use std::collections::BTreeSet;
 

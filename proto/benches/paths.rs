@@ -32,8 +32,8 @@ fn main() -> ExitCode {
                     data: true,
                 })
             }),
-            ("framer, 16 answers of 4 KiB", answers),
-            ("encoder, 16 answers of 4 KiB", encode_answers),
+            ("framer, 16 answers of 4 KiB", completions),
+            ("encoder, 16 answers of 4 KiB", encode_completions),
             ("crc32c of 4 KiB", || {
                 let block = noise();
                 Box::new(move || {
@@ -83,7 +83,7 @@ fn framer(digests: Digests) -> Box<dyn FnMut()> {
     })
 }
 
-fn answers() -> Box<dyn FnMut()> {
+fn completions() -> Box<dyn FnMut()> {
     let mut queue = TransmitQueue::new();
     let data = [noise()];
     for cccid in 0..BATCH as u16 {
@@ -104,7 +104,7 @@ fn answers() -> Box<dyn FnMut()> {
     })
 }
 
-fn encode_answers() -> Box<dyn FnMut()> {
+fn encode_completions() -> Box<dyn FnMut()> {
     let mut queue = TransmitQueue::new();
     let data = [noise()];
     Box::new(move || {

@@ -12,7 +12,7 @@ pub enum Bug {
     /// A shard that a drive refused counts as written.
     AcknowledgeDespiteError,
     /// Reads and writes complete without a lease.
-    AnswerWithoutLease,
+    CompleteWithoutLease,
     /// The owner assumes four times the real duration of its lease.
     LeaseTooLong,
     /// Recovery drops the last stripe above the closed-stripe watermark, although the stripe is complete.
@@ -128,7 +128,7 @@ impl Bug {
     pub const ALL: &[Self] = &[
         Self::AcknowledgeBeforeDurable,
         Self::AcknowledgeDespiteError,
-        Self::AnswerWithoutLease,
+        Self::CompleteWithoutLease,
         Self::LeaseTooLong,
         Self::DropLastStripe,
         Self::ForgetChecksum,

@@ -1,5 +1,5 @@
 //! Hot paths of a target, without sockets: a command as the framer gives it, through the queue pair and a drive under
-//! reservations, to the bytes of its answer. See `testing/bench/harness.rs`.
+//! reservations, to the bytes of its completion. See `testing/bench/harness.rs`.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 #[path = "../../testing/bench/harness.rs"]
@@ -106,8 +106,8 @@ fn commands(read: bool) -> Box<dyn FnMut()> {
             let admit = |_: &Sqe| Some(host.admit());
             let mut request = queue.handle_pdu(capsule(&sqe, &data), now, admit).unwrap();
             let data = std::mem::take(&mut request.data);
-            let answer = execute(&request.sqe, request.admitted.as_ref().unwrap(), &data);
-            queue.handle_completion(request.complete(Status::SUCCESS).with_data(answer));
+            let reply = execute(&request.sqe, request.admitted.as_ref().unwrap(), &data);
+            queue.handle_completion(request.complete(Status::SUCCESS).with_data(reply));
         }
         let mut slices = Slices::new();
         queue.transmits().fill(&mut slices);

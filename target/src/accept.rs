@@ -45,7 +45,7 @@ pub type RdmaAcceptor = Box<dyn Fn(SocketAddr, Option<Token>) -> RdmaAccepted>;
 pub struct RdmaAccepted {
     /// Checks the connection's Connect, before the subsystem's list of hosts does.
     pub authorizer: Option<Rc<dyn Authorizer>>,
-    /// The token with which the acceptance answers that of the request.
+    /// The token with which the acceptance replies to that of the request.
     pub proof: Option<Token>,
 }
 

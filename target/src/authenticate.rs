@@ -170,7 +170,7 @@ impl Authentication {
         let command = AuthCommand::parse(&request.sqe).and_then(|command| match command {
             AuthCommand::Send { tl } if tl as usize != sent => Err(Status::INVALID_SGL_LENGTH.dnr()),
             AuthCommand::Send { tl } if tl > MESSAGE_BYTES_MAX => Err(Status::INVALID_FIELD.dnr()),
-            AuthCommand::Receive { al } if al > request.answer_bytes_max => {
+            AuthCommand::Receive { al } if al > request.reply_bytes_max => {
                 Err(Status::INVALID_SGL_LENGTH.dnr())
             }
             command => Ok(command),

@@ -26,7 +26,7 @@ use futures_util::future::LocalBoxFuture;
 use tokio::task::yield_now;
 use tokio::time::Sleep;
 use weft_block::batch::Batch;
-use weft_block::polling::{Source, note_activity, note_answer};
+use weft_block::polling::{Source, note_activity, note_reply};
 
 use self::transport::{Next, QueueCommands, Received, Transport};
 use crate::accept::{Authorizer, Redirect};
@@ -53,7 +53,7 @@ const TRANSMIT_BYTES_MAX: usize = 8 << 20;
 ///
 /// The data of writes does not count: writes may wait for space or drives, and must not block a read, or the TRIM that makes
 /// space.
-const ANSWER_BYTES_MAX: usize = 8 << 20;
+const REPLY_BYTES_MAX: usize = 8 << 20;
 
 /// Most iterations before the task yields, so that a host that never stops sending cannot monopolise the thread.
 const TURNS_MAX: usize = 8;
@@ -105,7 +105,7 @@ enum Held {
     /// The data that the host has sent.
     Data(u32),
     /// The most data that the command will return.
-    Answer(u32),
+    Reply(u32),
 }
 
 /// The result of a task of this connection.
@@ -129,7 +129,7 @@ struct Connection<X: Transport> {
     queue: Option<Queue>,
     running: RunningSet<Task>,
     /// The most data that the commands in `running` will return.
-    answer_bytes: usize,
+    reply_bytes: usize,
     /// The data that the commands in `running` have received from the host.
     data_bytes: usize,
     /// Whether received commands are left in the transport, usually because the connection has reached a limit.
@@ -181,7 +181,7 @@ pub(crate) async fn run<X: Transport>(
         authentication: Authentication::new(peer),
         queue: None,
         running: RunningSet::new(),
-        answer_bytes: 0,
+        reply_bytes: 0,
         data_bytes: 0,
         held_back: false,
         tally: Tally::default(),
@@ -230,7 +230,7 @@ impl<X: Transport> Connection<X> {
         let unsent = self.unsent_bytes();
         let ticket = self.ticket.as_mut()?;
         let usage = Usage {
-            active: unsent + self.answer_bytes + self.data_bytes,
+            active: unsent + self.reply_bytes + self.data_bytes,
             incomplete: self.qpair.incomplete_bytes(),
             unparsed: self.transport.unparsed_bytes(),
         };
@@ -400,7 +400,7 @@ impl<X: Transport> Connection<X> {
             match received {
                 Received::Traffic => {}
                 Received::FetchedData => {
-                    note_answer();
+                    note_reply();
                     self.take_held_back(cx);
                     continue;
                 }
@@ -437,7 +437,7 @@ impl<X: Transport> Connection<X> {
     /// Whether the unsent or the expected data for the host has reached its limit, or the peer has used up its share.
     fn is_full(&mut self) -> bool {
         self.unsent_bytes() > TRANSMIT_BYTES_MAX
-            || self.answer_bytes > ANSWER_BYTES_MAX
+            || self.reply_bytes > REPLY_BYTES_MAX
             || self.with_ticket(Ticket::must_wait) == Some(true)
     }
 

@@ -74,7 +74,7 @@ pub(crate) enum Transport {
 pub(crate) type IoRequest = Request<Option<Admitted>>;
 
 /// How an admin command completes.
-pub(crate) enum AdminAnswer {
+pub(crate) enum AdminOutcome {
     /// The command is complete.
     Now(Completion),
     /// The future returns the command's completion.
@@ -440,22 +440,21 @@ impl Controller {
     // Commands of the admin queue.
 
     /// Executes a command of the admin queue other than Connect.
-    pub(crate) fn handle_admin(self: &Rc<Self>, request: &IoRequest) -> AdminAnswer {
+    pub(crate) fn handle_admin(self: &Rc<Self>, request: &IoRequest) -> AdminOutcome {
         if matches!(self.transport, Transport::Fabrics(_)) && FabricsCommand::is_fabrics(&request.sqe) {
-            return AdminAnswer::Now(self.handle_fabrics(request));
+            return AdminOutcome::Now(self.handle_fabrics(request));
         }
         if !self.is_ready() {
-            return AdminAnswer::Now(request.complete(Status::COMMAND_SEQUENCE_ERROR));
+            return AdminOutcome::Now(request.complete(Status::COMMAND_SEQUENCE_ERROR));
         }
         let command = match AdminCommand::parse(&request.sqe) {
             Ok(command) => command,
-            Err(status) => return AdminAnswer::Now(request.complete(status)),
+            Err(status) => return AdminOutcome::Now(request.complete(status)),
         };
-        let answer = match command {
+        let reply = match command {
             // Check the length first, because reading the page may clear it.
             AdminCommand::GetLogPage(page)
-                if page.bytes > request.answer_bytes_max.into()
-                    && page.bytes <= TRANSFER_BYTES_MAX.into() =>
+                if page.bytes > request.reply_bytes_max.into() && page.bytes <= TRANSFER_BYTES_MAX.into() =>
             {
                 Err(Status::INVALID_SGL_LENGTH.dnr())
             }
@@ -463,16 +462,16 @@ impl Controller {
                 cns: Cns::NAMESPACE,
                 nsid,
                 ..
-            } if request.answer_bytes_max as usize >= IDENTIFY_BYTES
+            } if request.reply_bytes_max as usize >= IDENTIFY_BYTES
                 && let Some(open) = self.volume(nsid) =>
             {
-                return AdminAnswer::Later(Box::pin(identify::identify_volume(open, request.cid())));
+                return AdminOutcome::Later(Box::pin(identify::identify_volume(open, request.cid())));
             }
             AdminCommand::GetLogPage(page) => self.log_page(&page),
             AdminCommand::Identify { cns, csi, nsid, .. } => self.identify(cns, csi, nsid),
             // Abort is best effort, and never aborts here: a command is in a device or complete. Bit 0 says "not aborted".
             AdminCommand::Abort { .. } => {
-                return AdminAnswer::Now(request.complete(Status::SUCCESS).with_result(1));
+                return AdminOutcome::Now(request.complete(Status::SUCCESS).with_result(1));
             }
             AdminCommand::SetFeatures {
                 fid,
@@ -483,18 +482,18 @@ impl Controller {
                 return self.set_feature(request, fid, save, nsid, value);
             }
             AdminCommand::GetFeatures { fid, sel, nsid, .. } => {
-                return AdminAnswer::Now(self.get_feature(request, fid, sel, nsid));
+                return AdminOutcome::Now(self.get_feature(request, fid, sel, nsid));
             }
             AdminCommand::AsyncEventRequest => {
                 return if self.events.borrow_mut().park(request.cid()) {
-                    AdminAnswer::Parked
+                    AdminOutcome::Parked
                 } else {
-                    AdminAnswer::Now(request.complete(Status::ASYNC_EVENT_LIMIT_EXCEEDED.dnr()))
+                    AdminOutcome::Now(request.complete(Status::ASYNC_EVENT_LIMIT_EXCEEDED.dnr()))
                 };
             }
             AdminCommand::KeepAlive => Ok(Vec::new()),
         };
-        AdminAnswer::Now(with_data(request, answer))
+        AdminOutcome::Now(with_data(request, reply))
     }
 
     /// Adds an I/O command that has failed to the error log.
@@ -508,7 +507,7 @@ impl Controller {
     }
 
     fn handle_fabrics(&self, request: &IoRequest) -> Completion {
-        let answer = FabricsCommand::parse(&request.sqe).and_then(|command| match command {
+        let reply = FabricsCommand::parse(&request.sqe).and_then(|command| match command {
             FabricsCommand::PropertyGet { property, wide } => self.property(property, wide),
             FabricsCommand::PropertySet {
                 property,
@@ -523,7 +522,7 @@ impl Controller {
             // Disconnect is valid only on an I/O queue.
             FabricsCommand::Disconnect => Err(Status::INVALID_QUEUE_TYPE.dnr()),
         });
-        match answer {
+        match reply {
             Ok(value) => request.complete(Status::SUCCESS).with_result(value),
             Err(status) => request.complete(status),
         }
@@ -585,10 +584,10 @@ impl Controller {
 }
 
 /// Completes a command with data for the host. The data has to fit the command's SGL.
-fn with_data(request: &IoRequest, answer: Result<Vec<u8>, Status>) -> Completion {
-    match answer {
+fn with_data(request: &IoRequest, reply: Result<Vec<u8>, Status>) -> Completion {
+    match reply {
         Ok(data) if data.is_empty() => request.complete(Status::SUCCESS),
-        Ok(data) if data.len() > request.answer_bytes_max as usize => {
+        Ok(data) if data.len() > request.reply_bytes_max as usize => {
             request.complete(Status::INVALID_SGL_LENGTH.dnr())
         }
         Ok(data) => request.complete(Status::SUCCESS).with_data([Bytes::from(data)]),

@@ -53,7 +53,7 @@ impl FusedGate {
     }
 }
 
-/// The answer of [`FusedGate::enter`].
+/// The result of [`FusedGate::enter`].
 pub(crate) enum Entry {
     Entered(Pass),
     Waiting(Waiter),

@@ -93,7 +93,7 @@ fn op_of(command: &Result<NvmCommand, Status>) -> Op {
 
 /// A request that was started.
 pub(crate) enum Execution {
-    /// And is over: what a device in memory answers at once needs no future.
+    /// And is over: what a device in memory completes at once needs no future.
     Finished(Completion),
     Running(Running),
 }
@@ -182,13 +182,13 @@ fn status(admitted: Option<&Admitted>, arrived: Instant, error: &BlockError) -> 
     }
 }
 
-/// Inlined into [`start`], which looks at what it answers at once: a call would have it stored and loaded in between.
+/// Inlined into [`start`], which looks at what it returns at once: a call would have it stored and loaded in between.
 #[inline(always)]
 fn start_read(request: &IoRequest, range: BlockRange) -> Result<DeviceIo, Status> {
     let access = admitted(request)?;
     let info = access.open.info();
     let bytes = transfer_bytes(range, &info)?;
-    if bytes > u64::from(request.answer_bytes_max) {
+    if bytes > u64::from(request.reply_bytes_max) {
         return Err(Status::INVALID_SGL_LENGTH.dnr());
     }
     access.open.namespace.health.reads.add(bytes);
@@ -222,7 +222,7 @@ fn start_gather_read(request: &IoRequest, count: u16, gaps: Gaps) -> Result<Devi
     if bytes > u64::from(TRANSFER_BYTES_MAX) {
         return Err(Status::INVALID_FIELD.dnr());
     }
-    if bytes > u64::from(request.answer_bytes_max) {
+    if bytes > u64::from(request.reply_bytes_max) {
         return Err(Status::INVALID_SGL_LENGTH.dnr());
     }
     access.open.namespace.health.reads.add(bytes);
@@ -289,12 +289,12 @@ fn finish(request: &IoRequest, op: Op, received: u64, outcome: Outcome) -> Compl
 }
 
 fn count(arrived: Instant, op: Op, received: u64, outcome: &Outcome) {
-    let bytes = received + answered(outcome);
+    let bytes = received + bytes_returned(outcome);
     metrics::command_completed(op, outcome.is_ok(), bytes, recent() - arrived);
 }
 
 /// Bytes for the host.
-fn answered(outcome: &Outcome) -> u64 {
+fn bytes_returned(outcome: &Outcome) -> u64 {
     outcome.as_ref().map_or(0, |data| total(data))
 }
 
@@ -317,7 +317,7 @@ fn admitted(request: &IoRequest) -> Result<CommandDevice<'_>, Status> {
 }
 
 async fn execute_command(request: &IoRequest, command: NvmCommand) -> Outcome {
-    let (data, answer_bytes_max) = (&request.data[..], request.answer_bytes_max);
+    let (data, reply_bytes_max) = (&request.data[..], request.reply_bytes_max);
     let access = admitted(request)?;
     let info = access.open.info();
     let outcome: Result<Pieces, BlockError> = match command {
@@ -368,7 +368,7 @@ async fn execute_command(request: &IoRequest, command: NvmCommand) -> Outcome {
             return extended::copy(access, destination, ranges, &gather(data)).await;
         }
         NvmCommand::Reservation(command) => {
-            return extended::reservation(access, command, &gather(data), answer_bytes_max).await;
+            return extended::reservation(access, command, &gather(data), reply_bytes_max).await;
         }
     };
     outcome.map_err(|error| status_of(access, &error))

@@ -167,16 +167,16 @@ pub(crate) fn command_completed(op: Op, success: bool, bytes: u64, took: Duratio
     });
 }
 
-/// Commands that were answered in the instant in which they arrived, to be counted together: nobody could have seen
+/// Commands that were completed in the instant in which they arrived, to be counted together: nobody could have seen
 /// them in flight, and one look at the clock does for all.
 #[derive(Default)]
 pub(crate) struct Tally {
-    by_op: [Answered; Op::ALL.len()],
+    by_op: [Completed; Op::ALL.len()],
     any: bool,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Answered {
+struct Completed {
     commands: usize,
     errors: u64,
     bytes: u64,
@@ -185,12 +185,12 @@ struct Answered {
 impl Tally {
     /// A command that has not been counted as started is completed. `bytes` is its payload.
     pub(crate) fn add(&mut self, op: Op, success: bool, bytes: u64) {
-        let answered = &mut self.by_op[op as usize];
-        answered.commands += 1;
+        let completed = &mut self.by_op[op as usize];
+        completed.commands += 1;
         if success {
-            answered.bytes += bytes;
+            completed.bytes += bytes;
         } else {
-            answered.errors += 1;
+            completed.errors += 1;
         }
         self.any = true;
     }
@@ -202,12 +202,12 @@ impl Tally {
         }
         let took = arrived.elapsed();
         HANDLES.with(|handles| {
-            for (by_op, answered) in handles.by_op.iter().zip(&mut self.by_op) {
-                let Answered {
+            for (by_op, completed) in handles.by_op.iter().zip(&mut self.by_op) {
+                let Completed {
                     commands,
                     errors,
                     bytes,
-                } = std::mem::take(answered);
+                } = std::mem::take(completed);
                 if commands == 0 {
                     continue;
                 }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-/// Longest wait of a Connect. A guess: longer than a device's slow moments, shorter than hosts wait for an answer
+/// Longest wait of a Connect. A guess: longer than a device's slow moments, shorter than hosts wait for a completion
 /// to Connect.
 pub(crate) const CONNECT_WAIT_MAX: Duration = Duration::from_secs(5);
 

@@ -40,7 +40,7 @@ pub const CAPSULE_BYTES_MAX: u32 = 136 << 10;
 pub const ADMIN_CAPSULE_BYTES_MAX: u32 = 8192;
 
 /// Most data of one H2CData, as hosts are told (MAXH2CDATA). A guess: long enough that headers cost nothing, short
-/// enough that a connection's receive buffer stays small. Linux before 5.17 does not look at it and answers an R2T with
+/// enough that a connection's receive buffer stays small. Linux before 5.17 does not look at it and replies to an R2T with
 /// one H2CData, so as much as an R2T asks for is accepted.
 pub const H2C_DATA_BYTES_MAX: u32 = 128 << 10;
 
@@ -69,7 +69,7 @@ impl<T> QueuePair<T> {
         Self(Commands::new(TcpWire::new(false), deadline))
     }
 
-    /// Takes a PDU; answers the request that it completes, which is to be executed. `admit` is called once for a
+    /// Takes a PDU; returns the request that it completes, which is to be executed. `admit` is called once for a
     /// command, in the instant it arrives.
     #[must_use]
     pub fn handle_pdu(
@@ -102,7 +102,7 @@ impl<T> QueuePair<T> {
         self.0.handle_challenged(connect);
     }
 
-    /// Takes the end of a command that was answered by [`Self::handle_pdu`].
+    /// Takes the end of a command that was completed by [`Self::handle_pdu`].
     pub fn handle_completion(&mut self, completion: Completion) {
         self.0.handle_completion(completion);
     }

@@ -27,7 +27,7 @@ pub struct Request<T> {
     /// The data that the host sent with the command.
     pub data: Pieces,
     /// The most bytes that the host accepts as the command's returned data.
-    pub answer_bytes_max: u32,
+    pub reply_bytes_max: u32,
     /// What the caller attached when the command arrived.
     pub admitted: T,
     /// When the last part of the command or its data arrived.
@@ -41,11 +41,11 @@ impl<T> Request<T> {
     ///
     /// Inlining is forced because moving a struct right after its fields were stored stalls the processor.
     #[inline(always)]
-    pub(crate) fn new(sqe: &Sqe, data: Pieces, answer_bytes_max: u32, admitted: T, arrived: Instant) -> Self {
+    pub(crate) fn new(sqe: &Sqe, data: Pieces, reply_bytes_max: u32, admitted: T, arrived: Instant) -> Self {
         Self {
             sqe: *sqe,
             data,
-            answer_bytes_max,
+            reply_bytes_max,
             admitted,
             arrived,
             fused_first: None,
@@ -54,7 +54,7 @@ impl<T> Request<T> {
 
     /// Returns the number of bytes that the command transfers, in either direction.
     pub(crate) fn bytes(&self) -> usize {
-        self.data.iter().map(Bytes::len).sum::<usize>() + self.answer_bytes_max as usize
+        self.data.iter().map(Bytes::len).sum::<usize>() + self.reply_bytes_max as usize
     }
 
     /// Command Identifier.

@@ -167,7 +167,7 @@ impl<F: Future + Unpin> RunningSet<F> {
         }
     }
 
-    /// Drops futures of which `keep` says so, and answers how many.
+    /// Drops futures of which `keep` says so, and returns how many.
     pub(crate) fn drop_unless(&mut self, mut keep: impl FnMut(&F) -> bool) -> usize {
         let before = self.free.len();
         for (index, place) in self.places.iter_mut().enumerate() {

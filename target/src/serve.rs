@@ -35,7 +35,7 @@ const PROBE_AFTER: Duration = Duration::from_secs(60);
 const PROBES: u32 = 6;
 
 /// Serves a registry's subsystems, the discovery subsystem among them, to whoever connects, until
-/// [`Registry::shutdown`]: then no more connections are accepted, commands in execution finish and are answered,
+/// [`Registry::shutdown`]: then no more connections are accepted, commands in execution finish and are completed,
 /// connections close, and this returns.
 ///
 /// Several listeners may serve one registry. Call it on the `LocalRuntime` of the registry's devices.

@@ -34,7 +34,7 @@ const TOLERANCE: f64 = 0.03;
 /// Repeats whose difference is counted. The first ones fill pools and tables.
 const REPEATS: [u64; 2] = [64, 192];
 
-/// A hot piece: what it is called, and what sets it up and answers one repeat of it.
+/// A hot piece: what it is called, and what sets it up and returns one repeat of it.
 pub(crate) type HotPath = (&'static str, fn() -> Box<dyn FnMut()>);
 
 /// The program of a benchmark.

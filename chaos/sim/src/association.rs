@@ -82,13 +82,13 @@ impl Agent {
                         let (agent, socket) = (Rc::clone(&self), Rc::clone(&socket));
                         self.process.spawn(async move {
                             let result = in_flight.await;
-                            agent.cluster.answer_on(&socket, &agent.process, reply, result);
+                            agent.cluster.reply_on(&socket, &agent.process, reply, result);
                         });
                         continue;
                     }
                     (Request::Command(_), Heard::Late) => Err(BlockError::NotReady),
                 };
-                self.cluster.answer_on(&socket, &self.process, reply, result);
+                self.cluster.reply_on(&socket, &self.process, reply, result);
             }
         }
         self.cluster.close_socket(&socket, self.node);

@@ -1,4 +1,4 @@
-//! The way to the metadata service: finds the leader, asks again with the same content until there is an answer, and is
+//! The way to the metadata service: finds the leader, asks again with the same content until there is a reply, and is
 //! sometimes heard twice, the second time seconds later.
 //!
 //! A counterpart of `metadata/src/client.rs` without gRPC.
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use weft_incarnation::metadata::{Answer, ClusterLoad, Metadata, MetadataError};
+use weft_incarnation::metadata::{ClusterLoad, Metadata, MetadataError, ReplyFuture};
 use weft_proto::band::{Band, EpochGrant, Replacement};
 use weft_proto::id::{IncarnationId, MapVersion, NodeId, VolumeId};
 use weft_state::command::{Refusal, ReplacementRequest, Reply};
@@ -23,7 +23,7 @@ use super::process::Process;
 use super::raft::{Request, Response};
 use super::steps::Step;
 
-/// Until one member counts as not answering.
+/// Until one member counts as unresponsive.
 const ATTEMPT: Duration = Duration::from_millis(1000);
 /// The same for a heartbeat: well below the second that a new leader gives sessions to come.
 const SESSION_ATTEMPT: Duration = Duration::from_millis(300);
@@ -54,7 +54,7 @@ impl Client {
             .await;
     }
 
-    /// Asks until a leader answers.
+    /// Asks until a leader responds.
     async fn ask(&self, request: Request) -> Response {
         loop {
             if let Some(response) = self.try_once(request.clone(), ATTEMPT).await {
@@ -88,13 +88,13 @@ impl Client {
             self.cluster.repeat(&self.process, to, request.clone());
         }
         let cluster = Rc::clone(&self.cluster);
-        let answer = self
+        let reply = self
             .cluster
             .call(&self.process, to, limit, move |agent| {
-                cluster.answer(agent, request).boxed_local()
+                cluster.serve(agent, request).boxed_local()
             })
             .await;
-        match answer {
+        match reply {
             Ok(Response::NotLeader(Some(leader))) => self.guess.set(leader),
             Ok(Response::NotLeader(None) | Response::Unknown) | Err(_) => self.guess_next(to),
             Ok(response) => return Some(response),
@@ -102,7 +102,7 @@ impl Client {
         None
     }
 
-    /// Proposes until there is an answer.
+    /// Proposes until there is a reply.
     pub(super) async fn propose(&self, command: Command) -> Result<Reply, Refusal> {
         match self.ask(Request::Propose(Box::new(command))).await {
             Response::Reply(reply) => reply.accepted(),
@@ -131,8 +131,8 @@ impl Client {
 }
 
 impl Cluster {
-    /// The same request, heard twice: now, or after whatever its sender has done since it was answered. A sender that
-    /// asked again because the answer was late leaves such a one behind, in a socket or in the queue of a member that
+    /// The same request, heard twice: now, or after whatever its sender has done since it got its reply. A sender that
+    /// asked again because the reply was late leaves such a one behind, in a socket or in the queue of a member that
     /// was slow.
     fn repeat(self: &Rc<Self>, from: &Process, to: NodeId, request: Request) {
         let late = if self.network.chance(1, 2) {
@@ -148,7 +148,7 @@ impl Cluster {
                 let Some(agent) = cluster.agent(to) else { return };
                 let again = Rc::clone(cluster);
                 agent.process.clone().spawn(async move {
-                    drop(again.answer(agent, request).await);
+                    drop(again.serve(agent, request).await);
                 });
             });
         });
@@ -159,7 +159,7 @@ impl Cluster {
 pub(super) struct Service(pub(super) Rc<Client>);
 
 impl Service {
-    /// What is under way until a command is answered.
+    /// What is under way until a command is completed.
     fn step(command: &Command) -> Option<Step> {
         match command {
             Command::PublishRoot { .. } => Some(Step::Checkpoint),
@@ -172,7 +172,7 @@ impl Service {
 }
 
 impl Metadata for Service {
-    fn propose(&self, command: Command) -> Answer<Reply> {
+    fn propose(&self, command: Command) -> ReplyFuture<Reply> {
         let client = Rc::clone(&self.0);
         async move {
             let _under = Self::step(&command).map(|step| client.cluster.steps.enter(step));
@@ -181,7 +181,7 @@ impl Metadata for Service {
         .boxed_local()
     }
 
-    fn grant_bands(&self, request: BandRequest) -> Answer<Vec<Band>> {
+    fn grant_bands(&self, request: BandRequest) -> ReplyFuture<Vec<Band>> {
         let client = Rc::clone(&self.0);
         async move {
             let _under = client.cluster.steps.enter(Step::Grant);
@@ -196,7 +196,7 @@ impl Metadata for Service {
         .boxed_local()
     }
 
-    fn grant_replacement(&self, request: ReplacementRequest) -> Answer<Replacement> {
+    fn grant_replacement(&self, request: ReplacementRequest) -> ReplyFuture<Replacement> {
         let client = Rc::clone(&self.0);
         async move {
             let Response::Reply(reply) = client.ask(Request::GrantReplacement(request)).await else {
@@ -210,7 +210,7 @@ impl Metadata for Service {
         .boxed_local()
     }
 
-    fn epoch_grant(&self, volume: VolumeId) -> Answer<Option<EpochGrant>> {
+    fn epoch_grant(&self, volume: VolumeId) -> ReplyFuture<Option<EpochGrant>> {
         let client = Rc::clone(&self.0);
         async move {
             match client.ask(Request::EpochGrant(volume)).await {
@@ -221,7 +221,7 @@ impl Metadata for Service {
         .boxed_local()
     }
 
-    fn bands(&self, volume: VolumeId) -> Answer<Option<Vec<Band>>> {
+    fn bands(&self, volume: VolumeId) -> ReplyFuture<Option<Vec<Band>>> {
         let client = Rc::clone(&self.0);
         async move {
             match client.ask(Request::Bands(volume)).await {
@@ -232,7 +232,7 @@ impl Metadata for Service {
         .boxed_local()
     }
 
-    fn load(&self) -> Answer<ClusterLoad> {
+    fn load(&self) -> ReplyFuture<ClusterLoad> {
         let client = Rc::clone(&self.0);
         async move {
             match client.ask(Request::Load).await {
@@ -243,7 +243,7 @@ impl Metadata for Service {
         .boxed_local()
     }
 
-    fn quarantined(&self, incarnation: IncarnationId) -> Answer<Vec<QuarantinedChunk>> {
+    fn quarantined(&self, incarnation: IncarnationId) -> ReplyFuture<Vec<QuarantinedChunk>> {
         let client = Rc::clone(&self.0);
         async move {
             match client.ask(Request::Quarantined(incarnation)).await {
@@ -256,5 +256,5 @@ impl Metadata for Service {
 }
 
 fn unexpected() -> MetadataError {
-    MetadataError::Unanswered("an answer to another question".into())
+    MetadataError::NoReply("an answer to another question".into())
 }

@@ -46,7 +46,7 @@ const SETTLED: u64 = 2_000_000_000;
 struct Server {
     drives: Vec<Rc<LocalDrive>>,
     agent: Option<Rc<Agent>>,
-    /// Without power: nothing answers, not even with a refusal.
+    /// Without power: nothing responds, not even with a refusal.
     dark: bool,
 }
 
@@ -68,7 +68,7 @@ pub(super) struct Cluster {
     servers: RefCell<BTreeMap<NodeId, Server>>,
     rng: RefCell<Rng>,
     working: Cell<bool>,
-    /// Operators, and tasks of hosts with several paths, that have not ended: each waits for its last answer.
+    /// Operators, and tasks of hosts with several paths, that have not ended: each waits for its last completion.
     pub(super) lanes: Cell<u32>,
     /// When each node was last hurt or healed.
     hurt_at: RefCell<BTreeMap<NodeId, u64>>,

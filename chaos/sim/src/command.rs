@@ -58,7 +58,7 @@ impl Agent {
                 };
                 let reading = async move {
                     let bytes = lease_lost.guard(read).await?;
-                    cluster.watch.answered(volume, owner, process);
+                    cluster.watch.completed(volume, owner, process);
                     Ok(bytes)
                 };
                 return reading.boxed_local();
@@ -67,7 +67,7 @@ impl Agent {
                 let io = gate.device(Caller::new(*host)).extended(command);
                 let executing = async move {
                     let response = lease_lost.guard(io).await?;
-                    cluster.watch.answered(volume, owner, process);
+                    cluster.watch.completed(volume, owner, process);
                     Ok(match response {
                         Response::Done => Bytes::new(),
                         Response::Miscompare => Bytes::from_static(&[1]),
@@ -89,7 +89,7 @@ impl Agent {
             if let Some(bytes) = written {
                 cluster.watch.acknowledged(volume, range, &bytes);
             }
-            cluster.watch.answered(volume, owner, process);
+            cluster.watch.completed(volume, owner, process);
             Ok(Bytes::new())
         };
         writing.boxed_local()

@@ -20,7 +20,7 @@ use weft_incarnation::forwarding;
 use weft_incarnation::published::Published;
 use weft_proto::id::{IncarnationId, NodeId};
 use weft_volume::seams::Timestamp;
-use weft_volume::testing::answer::{Answer, Giver, answer};
+use weft_volume::testing::lossy::{Giver, LossyReceiver, lossy_channel};
 
 use super::association::Kind;
 use super::cluster::Cluster;
@@ -33,7 +33,7 @@ use super::process::Process;
 const HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The completion of a command.
-pub(super) type Answered = Result<Bytes, BlockError>;
+pub(super) type Completed = Result<Bytes, BlockError>;
 
 /// A message from the sender to the receiver.
 pub(super) enum Request {
@@ -47,7 +47,7 @@ pub(super) enum Request {
 pub(super) struct Socket {
     sender: NodeId,
     /// The requests that have arrived and are unread, by sequence number.
-    arrived: RefCell<BTreeMap<u64, (Request, Giver<Answered>)>>,
+    arrived: RefCell<BTreeMap<u64, (Request, Giver<Completed>)>>,
     /// The sequence number of the next request to read.
     next: Cell<u64>,
     /// Changes when a request or a reset arrives.
@@ -74,7 +74,7 @@ impl Socket {
     }
 
     /// Takes the unread requests in order, up to the first request that has not arrived.
-    pub(super) fn read(&self) -> Vec<(Request, Giver<Answered>)> {
+    pub(super) fn read(&self) -> Vec<(Request, Giver<Completed>)> {
         let mut arrived = self.arrived.borrow_mut();
         let mut read = Vec::new();
         while let Some(request) = arrived.remove(&self.next.get()) {
@@ -103,15 +103,15 @@ impl Socket {
 
 impl Cluster {
     /// Sends a completion back to the sender of `socket`.
-    pub(super) fn answer_on(
+    pub(super) fn reply_on(
         self: &Rc<Self>,
         socket: &Socket,
         from: &Process,
-        giver: Giver<Answered>,
-        answered: Answered,
+        giver: Giver<Completed>,
+        completion: Completed,
     ) {
         let from = (from.node, from.id);
-        let arrives = Box::new(move |_: &Rc<Self>| giver.give(answered));
+        let arrives = Box::new(move |_: &Rc<Self>| giver.give(completion));
         self.carry(from, socket.sender, Rc::clone(&socket.lost), arrives);
     }
 
@@ -177,7 +177,7 @@ pub(super) struct Connection {
     kato: Duration,
     sent: Cell<u64>,
     /// The time at which the latest completed request was sent.
-    answered: Cell<Timestamp>,
+    last_completed: Cell<Timestamp>,
     lost: Rc<Published<bool>>,
 }
 
@@ -209,7 +209,7 @@ impl Connection {
             socket,
             kato,
             sent: Cell::new(0),
-            answered: Cell::new(process.now()),
+            last_completed: Cell::new(process.now()),
             lost,
         });
         process.spawn(Rc::clone(&connection).keep_alive());
@@ -234,16 +234,16 @@ impl Connection {
 
     /// Sends a command at once, without waiting to be polled. Returns `None` if the connection is lost before the completion
     /// arrives.
-    pub(super) fn send(self: &Rc<Self>, command: HostCommand) -> LocalBoxFuture<'static, Option<Answered>> {
+    pub(super) fn send(self: &Rc<Self>, command: HostCommand) -> LocalBoxFuture<'static, Option<Completed>> {
         let sent = self.process.now();
-        let answered = self.post(Request::Command(command));
+        let completion = self.post(Request::Command(command));
         let connection = Rc::clone(self);
         async move {
             let lost = std::pin::pin!(connection.lost());
-            match select(answered, lost).await {
-                Either::Left((answered, _)) => {
-                    connection.note_answered(sent);
-                    Some(answered)
+            match select(completion, lost).await {
+                Either::Left((completion, _)) => {
+                    connection.note_completed(sent);
+                    Some(completion)
                 }
                 Either::Right(_) => None,
             }
@@ -251,18 +251,18 @@ impl Connection {
         .boxed_local()
     }
 
-    fn post(self: &Rc<Self>, request: Request) -> Answer<Answered> {
-        let (giver, answered) = answer();
+    fn post(self: &Rc<Self>, request: Request) -> LossyReceiver<Completed> {
+        let (giver, completion) = lossy_channel();
         let number = self.sent.replace(self.sent.get() + 1);
         let connection = Rc::clone(self);
         let from = (self.process.node, self.process.id);
         let arrives =
             Box::new(move |cluster: &Rc<Cluster>| connection.arrive(cluster, number, request, giver));
         self.cluster.carry(from, self.to, Rc::clone(&self.lost), arrives);
-        answered
+        completion
     }
 
-    fn arrive(&self, cluster: &Rc<Cluster>, number: u64, request: Request, giver: Giver<Answered>) {
+    fn arrive(&self, cluster: &Rc<Cluster>, number: u64, request: Request, giver: Giver<Completed>) {
         let lives = cluster
             .agent(self.to)
             .is_some_and(|agent| agent.process.id == self.server);
@@ -276,7 +276,7 @@ impl Connection {
 
     async fn keep_alive(self: Rc<Self>) {
         loop {
-            let kept_alive = self.answered.get();
+            let kept_alive = self.last_completed.get();
             self.process.sleep_until(kept_alive.after(self.kato / 2)).await;
             if self.is_lost() {
                 return;
@@ -285,20 +285,20 @@ impl Connection {
             if Rc::strong_count(&self) == 1 {
                 return self.give_up();
             }
-            if self.answered.get() > kept_alive {
+            if self.last_completed.get() > kept_alive {
                 continue;
             }
             let sent = self.process.now();
-            let answered = self.post(Request::KeepAlive);
-            if self.process.within(self.kato, answered).await.is_none() {
+            let completion = self.post(Request::KeepAlive);
+            if self.process.within(self.kato, completion).await.is_none() {
                 return self.give_up();
             }
-            self.note_answered(sent);
+            self.note_completed(sent);
         }
     }
 
-    fn note_answered(&self, sent: Timestamp) {
-        self.answered.set(self.answered.get().max(sent));
+    fn note_completed(&self, sent: Timestamp) {
+        self.last_completed.set(self.last_completed.get().max(sent));
     }
 
     /// Resets the connection.

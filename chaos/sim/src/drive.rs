@@ -19,12 +19,12 @@ use weft_proto::id::{DriveId, HostId, IncarnationId, NodeId};
 use weft_proto::nvme::reservation::{PersistChange, RegisterAction, ReservationStatus};
 use weft_proto::units::{Lba, LbaRange};
 use weft_target::reservation::ReservedNamespace;
-use weft_volume::testing::answer::answer;
 use weft_volume::testing::drive::{Health, SimDrive};
+use weft_volume::testing::lossy::lossy_channel;
 
 use super::agent::Agent;
 use super::cluster::Cluster;
-use super::network::NoAnswer;
+use super::network::NoReply;
 use super::process::Process;
 
 /// The time without a completion after which a host abandons its association. The commands on it end with an unknown
@@ -304,7 +304,7 @@ impl RemoteDrive {
         association: u64,
         limit: Duration,
         command: impl FnOnce(Rc<LocalDrive>) -> LocalBoxFuture<'static, T> + 'static,
-    ) -> Result<T, NoAnswer> {
+    ) -> Result<T, NoReply> {
         let (host, drive) = ((self.host, self.thread), self.drive);
         let called = self
             .cluster
@@ -313,12 +313,12 @@ impl RemoteDrive {
                     let is_served =
                         |local: &Rc<LocalDrive>| local.host(host).association.get() == Some(association);
                     let local = agent.served_drive(drive).filter(is_served);
-                    Ok(command(local.ok_or(NoAnswer::Refused)?).await)
+                    Ok(command(local.ok_or(NoReply::Refused)?).await)
                 }
                 .boxed_local()
             });
         let result = called.await.and_then(|served| served);
-        if matches!(result, Err(NoAnswer::Refused)) {
+        if matches!(result, Err(NoReply::Refused)) {
             self.give_up(association);
         }
         result
@@ -334,7 +334,7 @@ impl RemoteDrive {
         let Some(association) = self.association() else {
             return Io::ready(Err(BlockError::NotReady));
         };
-        let (giver, answered) = answer();
+        let (giver, completion) = lossy_channel();
         let (this, host, sender) = (self.clone(), self.host, self.process.id);
         let (thread, serving) = (self.thread, self.serving_thread());
         self.process.spawn(async move {
@@ -353,7 +353,7 @@ impl RemoteDrive {
                 Err(BlockError::Unknown)
             }));
         });
-        Io::running(answered)
+        Io::running(completion)
     }
 }
 

@@ -222,7 +222,7 @@ impl Host {
         let outcome = match send(command).await {
             Ok(_) => Outcome::Ok,
             // Of an engine that stopped with a stripe in flight, the next owner may find it, and does so before it
-            // answers anybody.
+            // serves anybody.
             Err(BlockError::CapacityExceeded | BlockError::NotReady) => Outcome::Refused,
             Err(BlockError::Unknown) => Outcome::Unknown,
             Err(error) => {
@@ -236,13 +236,13 @@ impl Host {
         outcome
     }
 
-    /// Whether the read was answered.
+    /// Whether the read was completed.
     pub(super) async fn read(&self, volume: u16, node: NodeId, range: LbaRange, step: Step) -> bool {
         let send = async |command| self.send(node, command).await;
         self.read_by(volume, range, step, send).await
     }
 
-    /// Reads blocks, and keeps what they told. Whether the read was answered.
+    /// Reads blocks, and keeps what they told. Whether the read was completed.
     pub(super) async fn read_by(
         &self,
         volume: u16,
@@ -288,7 +288,7 @@ impl Host {
         true
     }
 
-    /// Reads every block of a volume through `node`, again and again until each read is answered or `limit` has passed.
+    /// Reads every block of a volume through `node`, again and again until each read is completed or `limit` has passed.
     pub(super) async fn read_all(self: Rc<Self>, volume: u16, node: NodeId, limit: Duration) -> bool {
         let deadline = self.process.now().after(limit);
         let blocks = self.cluster.plan.total_blocks();

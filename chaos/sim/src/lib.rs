@@ -279,7 +279,7 @@ fn run_workload(cluster: &Rc<Cluster>) -> Vec<String> {
     }
     heal_all(cluster);
     world.note(|| "all faults are over".to_owned());
-    await_answers(cluster, &mut failures);
+    await_completions(cluster, &mut failures);
     settle(cluster, &hosts[0], &mut failures);
     if cluster.plan.restart_all && failures.is_empty() {
         world.note(|| "everything is killed and started again".to_owned());
@@ -358,7 +358,7 @@ fn pass(world: &Rc<World>, duration: Duration) {
 
 /// Checks that operators and multipath hosts get a completion for every command, after the faults and before any new
 /// command.
-fn await_answers(cluster: &Rc<Cluster>, failures: &mut Vec<String>) {
+fn await_completions(cluster: &Rc<Cluster>, failures: &mut Vec<String>) {
     let world = cluster.world();
     let deadline = world.now().after(HEALED);
     while cluster.lanes.get() > 0 && world.now() < deadline {

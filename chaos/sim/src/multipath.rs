@@ -1,9 +1,9 @@
-//! A host with a path through every node: it repeats on another one what it gets no answer to.
+//! A host with a path through every node: it repeats on another one what it gets no completion for.
 //!
 //! A counterpart of `initiator/src/multipath.rs`: a command that was refused as not begun goes on at once; a write
 //! whose path was lost, or whose outcome nobody knows, is sent again once the Command Quiesce Time of its controller
-//! has passed. Each task writes blocks that nobody else writes, and each write has its answer before the next one
-//! starts: so whatever a first attempt does after the second one was answered is seen as a value that comes back. (Two
+//! has passed. Each task writes blocks that nobody else writes, and each write has its completion before the next one
+//! starts: so whatever a first attempt does after the second one was completed is seen as a value that comes back. (Two
 //! hosts that repeat writes of one block undo each other's by themselves.)
 
 use std::cell::RefCell;
@@ -19,7 +19,7 @@ use weft_volume::testing::rng::Rng;
 
 use super::association::Kind;
 use super::command::{HostCommand, Operation};
-use super::connection::{Answered, Connection};
+use super::connection::{Completed, Connection};
 use super::host::Host;
 use super::plan::LANE_BLOCKS;
 use super::steps::Step;
@@ -106,8 +106,8 @@ impl Multipath {
         }
     }
 
-    /// Sends a command until it is answered.
-    async fn send(&self, command: HostCommand, preferred: Option<NodeId>, rng: &mut Rng) -> Answered {
+    /// Sends a command until it is completed.
+    async fn send(&self, command: HostCommand, preferred: Option<NodeId>, rng: &mut Rng) -> Completed {
         let process = &self.host.process;
         let mut attempted = false;
         loop {
@@ -124,7 +124,7 @@ impl Multipath {
                 }
                 // A former attempt may have been done, or half of it.
                 Some(Err(BlockError::CapacityExceeded)) if attempted => return Err(BlockError::Unknown),
-                Some(answered) => return answered,
+                Some(completion) => return completion,
             }
             attempted = true;
         }

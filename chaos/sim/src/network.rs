@@ -1,6 +1,6 @@
 //! Messages between servers and hosts: late, lost, out of order, cut off in one direction or both.
 //!
-//! A call is a request and its answer, each a message of its own, as over a connection to the process that lives on the
+//! A call is a request and its reply, each a message of its own, as over a connection to the process that lives on the
 //! other side when the request is sent. A process that has died since refuses it, a server without power says nothing.
 //! What has been sent by a process that died may arrive or not. A message that meets a cut is lost, or waits for the
 //! cut to end, as TCP repeats it.
@@ -14,16 +14,16 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use weft_proto::id::{IncarnationId, NodeId};
-use weft_volume::testing::answer::answer;
+use weft_volume::testing::lossy::lossy_channel;
 use weft_volume::testing::rng::Rng;
 
 use super::agent::Agent;
 use super::cluster::Cluster;
 use super::process::Process;
 
-/// Why a call has no answer.
+/// Why a call has no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NoAnswer {
+pub(super) enum NoReply {
     /// There is no such process, or it has died since.
     Refused,
     /// Nothing was heard in time.
@@ -147,15 +147,15 @@ impl Network {
 }
 
 impl Cluster {
-    /// Has the agent on `to` do `serve`, and waits for its answer for at most `limit` of the caller's time.
+    /// Has the agent on `to` do `serve`, and waits for its reply for at most `limit` of the caller's time.
     pub(super) async fn call<T: 'static>(
         self: &Rc<Self>,
         from: &Process,
         to: NodeId,
         limit: Duration,
         serve: impl FnOnce(Rc<Agent>) -> LocalBoxFuture<'static, T> + 'static,
-    ) -> Result<T, NoAnswer> {
-        let (giver, answered) = answer();
+    ) -> Result<T, NoReply> {
+        let (giver, reply) = lossy_channel();
         let expected = self.agent(to).map(|agent| agent.process.id);
         let back = from.node;
         self.transmit((from.node, from.id), to, move |cluster| {
@@ -166,7 +166,7 @@ impl Cluster {
                 // A living kernel refuses; a server without power says nothing.
                 if !cluster.is_dark(to) {
                     cluster.transmit((to, IncarnationId(0)), back, move |_| {
-                        giver.give(Err(NoAnswer::Refused));
+                        giver.give(Err(NoReply::Refused));
                     });
                 }
                 return;
@@ -178,9 +178,7 @@ impl Cluster {
                 cluster.transmit((to, process.id), back, move |_| giver.give(Ok(served)));
             });
         });
-        from.within(limit, answered)
-            .await
-            .unwrap_or(Err(NoAnswer::Silence))
+        from.within(limit, reply).await.unwrap_or(Err(NoReply::Silence))
     }
 
     /// Does [`Self::call`] on the data port.
@@ -190,10 +188,10 @@ impl Cluster {
         to: NodeId,
         limit: Duration,
         serve: impl FnOnce(Rc<Agent>) -> LocalBoxFuture<'static, T> + 'static,
-    ) -> Result<T, NoAnswer> {
+    ) -> Result<T, NoReply> {
         if self.network.is_data_blocked(from.node, to) {
             from.sleep(limit).await;
-            return Err(NoAnswer::Silence);
+            return Err(NoReply::Silence);
         }
         self.call(from, to, limit, serve).await
     }

@@ -63,11 +63,11 @@ impl Process {
         self.env.sleep_until(deadline).await;
     }
 
-    /// What `future` answers, unless `limit` passes first.
+    /// What `future` returns, unless `limit` passes first.
     pub(super) async fn within<T>(&self, limit: Duration, future: impl Future<Output = T>) -> Option<T> {
         let timeout = self.env.sleep_until(self.now().after(limit));
         match select(std::pin::pin!(future), timeout).await {
-            Either::Left((answer, _)) => Some(answer),
+            Either::Left((output, _)) => Some(output),
             Either::Right(_) => None,
         }
     }

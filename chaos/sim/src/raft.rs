@@ -27,7 +27,7 @@ use weft_state::propose::{BandRequest, propose_bands, propose_replacement};
 use weft_state::report::{AgentReport, REPORT_LIFETIME, Reports};
 use weft_state::{BandPage, ClusterMap, ClusterState, Command, Reply, invariants};
 use weft_volume::seams::Timestamp;
-use weft_volume::testing::answer::{Giver, answer};
+use weft_volume::testing::lossy::{Giver, lossy_channel};
 use weft_volume::testing::rng::Rng;
 
 use super::agent::Agent;
@@ -237,17 +237,17 @@ impl Cluster {
     }
 
     /// Returns the other nodes whose Raft members reply to `leader`.
-    fn answering(&self, leader: NodeId) -> BTreeSet<NodeId> {
+    fn responsive(&self, leader: NodeId) -> BTreeSet<NodeId> {
         let network = &self.network;
         let runs = |agent: Rc<Agent>| !agent.process.is_dead() && !self.world().is_paused(agent.process.id);
-        let answers = |node: &NodeId| {
+        let responds = |node: &NodeId| {
             *node != leader
                 && self.agent(*node).is_some_and(runs)
                 && !network.is_cut(leader, *node)
                 && !network.is_cut(*node, leader)
                 && !network.is_cut_from_metadata(*node)
         };
-        self.nodes().into_iter().filter(answers).collect()
+        self.nodes().into_iter().filter(responds).collect()
     }
 
     fn elect(self: &Rc<Self>) {
@@ -364,7 +364,7 @@ impl Cluster {
                 if leader.deciding {
                     continue;
                 }
-                leader.core.set_answering(self.answering(agent.node));
+                leader.core.set_answering(self.responsive(agent.node));
                 let map = Arc::clone(&self.raft.map.borrow());
                 let changed = decided_on
                     .replace(Arc::clone(&map))
@@ -411,14 +411,14 @@ impl Cluster {
         let world = self.world();
         world.at(world.now().after(Duration::from_millis(1)), None, move |_| {
             let reached = !cluster.network.is_cut(from, node) && !cluster.network.is_cut(node, from);
-            let answers = reached && !cluster.is_dark(node);
-            let is_accepted = answers && cluster.agent(node).is_some();
+            let responds = reached && !cluster.is_dark(node);
+            let is_accepted = responds && cluster.agent(node).is_some();
             cluster.with_core(term, |leader| {
                 let now = Duration::from_nanos(leader.agent.process.now().0);
                 if is_accepted {
                     leader.core.accepted(incarnation);
                 } else {
-                    leader.core.probed(now, incarnation, answers);
+                    leader.core.probed(now, incarnation, responds);
                 }
             });
         });
@@ -439,7 +439,7 @@ impl Cluster {
 
     /// Replicates a command from the leader of `term`. Returns `None` if the leader does not learn the outcome.
     async fn commit(self: &Rc<Self>, agent: &Rc<Agent>, term: u64, command: Command) -> Option<Reply> {
-        let (giver, reply) = answer();
+        let (giver, reply) = lossy_channel();
         self.replicate(Rc::clone(agent), term, command, giver, 100);
         reply.await
     }
@@ -477,7 +477,7 @@ impl Cluster {
     }
 
     /// Handles a request at the member of `agent`.
-    pub(super) async fn answer(self: Rc<Self>, agent: Rc<Agent>, request: Request) -> Response {
+    pub(super) async fn serve(self: Rc<Self>, agent: Rc<Agent>, request: Request) -> Response {
         let hint = self.raft.leader_node();
         let term = self.raft.term.get();
         let leads = hint == Some(agent.node) && self.commands_majority(&agent);

@@ -9,7 +9,7 @@ use weft_block::Device;
 use weft_incarnation::fabric::FENCE_TIMEOUT;
 use weft_incarnation::local_drive::LocalReach;
 use weft_incarnation::reach::{FenceError, Reach, ReservationKey, ReservationReport};
-use weft_volume::testing::answer::answer;
+use weft_volume::testing::lossy::lossy_channel;
 
 use super::drive::RemoteDrive;
 
@@ -48,10 +48,10 @@ impl Reach for OwnDrive {
 pub(super) struct OtherDrive(pub(super) Rc<RemoteDrive>);
 
 impl OtherDrive {
-    /// Has `command` done where the drive is, after a reconnect if one is needed. The answer says whether it is reached.
+    /// Has `command` done where the drive is, after a reconnect if one is needed. The completion says whether it is reached.
     fn there<T: 'static>(&self, command: impl FnOnce(LocalReach) -> Fenced<T> + 'static) -> Fenced<T> {
         let drive = Rc::clone(&self.0);
-        let (giver, answered) = answer();
+        let (giver, completion) = lossy_channel();
         self.0.process.spawn(async move {
             drive.connect(FENCE_TIMEOUT).await;
             let Some(association) = drive.association() else {
@@ -66,7 +66,7 @@ impl OtherDrive {
             drive.set_responds(!matches!(result, Err(FenceError::Unreachable)));
             giver.give(result);
         });
-        answered.boxed_local()
+        completion.boxed_local()
     }
 }
 

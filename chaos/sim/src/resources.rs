@@ -61,7 +61,7 @@ pub(super) fn wrapped_key(cluster_key: u64) -> WrappedKey {
 /// What one agent gives its volumes.
 pub(super) struct AgentResources {
     pub(super) agent: Weak<Agent>,
-    /// When its key service first answers. Until then its encrypted volumes are locked.
+    /// When its key service first responds. Until then its encrypted volumes are locked.
     pub(super) has_keys_from: Timestamp,
     pub(super) read_cache: Option<Rc<ReadCache>>,
 }

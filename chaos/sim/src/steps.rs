@@ -77,13 +77,13 @@ table_axis!(
         Pause = "pause",
         /// A drive is gone and comes back with what it held.
         DriveDead = "drive dead",
-        /// A drive answers nothing for a while.
+        /// A drive completes nothing for a while.
         DriveStall = "drive hangs",
         /// A drive is 10 to 1000 times slower.
         DriveSlow = "drive slow",
         /// A drive refuses writes for want of space.
         DriveFull = "drive full",
-        /// Writes are answered and never land.
+        /// Writes are acknowledged and never land.
         LostWrite = "lost write",
         /// Writes land elsewhere on the drive.
         Misdirected = "misdirected",

@@ -52,7 +52,7 @@ pub(super) struct Watch {
     /// incarnations.
     incarnations: RefCell<BTreeMap<IncarnationId, IncarnationId>>,
     fenced: RefCell<BTreeSet<(IncarnationId, DriveId)>>,
-    answering: RefCell<BTreeMap<(VolumeId, Epoch), IncarnationId>>,
+    completing: RefCell<BTreeMap<(VolumeId, Epoch), IncarnationId>>,
     granted: RefCell<BTreeMap<(VolumeId, Epoch), IncarnationId>>,
     /// The number of parity shards that each epoch has to write: in the volume's own pool, and in its fast pool, if any.
     parities: RefCell<BTreeMap<(VolumeId, Epoch), Parities>>,
@@ -217,9 +217,9 @@ impl Watch {
         }
     }
 
-    pub(super) fn answered(&self, volume: VolumeId, owner: Owner, process: IncarnationId) {
+    pub(super) fn completed(&self, volume: VolumeId, owner: Owner, process: IncarnationId) {
         let key = (volume, owner.epoch);
-        let first = *self.answering.borrow_mut().entry(key).or_insert(process);
+        let first = *self.completing.borrow_mut().entry(key).or_insert(process);
         if first != process {
             self.violation(format!(
                 "processes {first} and {process} both answer for {volume} under {}",

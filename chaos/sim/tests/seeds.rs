@@ -101,7 +101,7 @@ fn bugs_of_every_crate_are_found() {
         Bug::AcknowledgeBeforeDurable,
         Bug::DropLastStripe,
         Bug::TrimInMemoryOnly,
-        Bug::AnswerWithoutLease,
+        Bug::CompleteWithoutLease,
         Bug::ReuseEpoch,
         Bug::AbortDoesNotWait,
         Bug::DeleteDoesNotDrain,

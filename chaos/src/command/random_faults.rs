@@ -110,9 +110,9 @@ fn torment(args: &Args, folder: &std::path::Path, began: Instant) -> anyhow::Res
     let keep_going = || {
         if told.elapsed() > Duration::from_secs(15) {
             told = Instant::now();
-            let answered = watch.answered.load(Ordering::Relaxed);
+            let completed = watch.completed.load(Ordering::Relaxed);
             eprintln!(
-                "{:9.3} s  {answered} commands answered",
+                "{:9.3} s  {completed} commands answered",
                 began.elapsed().as_secs_f64()
             );
         }
@@ -126,7 +126,7 @@ fn torment(args: &Args, folder: &std::path::Path, began: Instant) -> anyhow::Res
         watch.stop.store(true, Ordering::Relaxed);
         return Err(interrupted.into());
     }
-    // The load goes on while the cluster heals, and ends on a whole one: then every command has its answer.
+    // The load goes on while the cluster heals, and ends on a whole one: then every command has its completion.
     let healed = raged.and_then(|()| nemesis.heal());
     watch.stop.store(true, Ordering::Relaxed);
     let mut report = Report::default();

@@ -25,7 +25,7 @@ pub(super) struct View {
 }
 
 impl Observer {
-    /// Of a cluster, by whichever agent answers.
+    /// Of a cluster, by whichever agent responds.
     pub(super) fn new(agents: &Agents) -> Self {
         let view = Arc::new(Mutex::new(None));
         let shown = Arc::clone(&view);
@@ -38,7 +38,7 @@ impl Observer {
         let thread = std::thread::spawn(move || {
             while stopped.recv_timeout(Duration::from_millis(500)) == Err(mpsc::RecvTimeoutError::Timeout) {
                 let asked = Instant::now();
-                let [nodes, drives, volumes] = questions.each_mut().map(answer);
+                let [nodes, drives, volumes] = questions.each_mut().map(reply_to);
                 if let (Some(nodes), Some(drives), Some(volumes)) = (nodes, drives, volumes) {
                     let fresh = View {
                         asked,
@@ -118,7 +118,7 @@ impl View {
     }
 }
 
-fn answer(question: &mut Command) -> Option<Json> {
+fn reply_to(question: &mut Command) -> Option<Json> {
     let output = question.output().ok()?;
     serde_json::from_slice(&output.stdout).ok()
 }

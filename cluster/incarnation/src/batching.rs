@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use weft_state::{Command, Reply};
 use weft_volume::seams::Env;
 
-use crate::metadata::{Answer, Metadata, MetadataError};
+use crate::metadata::{Metadata, MetadataError, ReplyFuture};
 
 /// Proposals in flight at once. Commands are combined only beyond that, so a lone one never waits.
 const IN_FLIGHT_MAX: usize = 4;
@@ -38,7 +38,7 @@ impl Batcher {
     }
 
     /// As [`Metadata::propose`].
-    pub(crate) fn propose(self: &Rc<Self>, command: Command) -> Answer<Reply> {
+    pub(crate) fn propose(self: &Rc<Self>, command: Command) -> ReplyFuture<Reply> {
         let (sender, reply) = oneshot::channel();
         self.queue.borrow_mut().push_back((command, sender));
         if self.senders.get() < IN_FLIGHT_MAX {
@@ -48,7 +48,7 @@ impl Batcher {
         Box::pin(async {
             reply
                 .await
-                .unwrap_or_else(|_| Err(MetadataError::Unanswered("the agent is stopping".into())))
+                .unwrap_or_else(|_| Err(MetadataError::NoReply("the agent is stopping".into())))
         })
     }
 

@@ -1,4 +1,4 @@
-//! The engine's view of the metadata service. Asks until a leader answers; a lost answer is asked for again with the
+//! The engine's view of the metadata service. Asks until a leader responds; a lost reply is asked for again with the
 //! same content, and the service recognises it.
 
 use std::cell::Cell;

@@ -555,8 +555,11 @@ impl Fabric {
             .is_some_and(|found| Rc::ptr_eq(found, entry))
     }
 
-    async fn in_time<T>(&self, answer: impl Future<Output = Result<T, FenceError>>) -> Result<T, FenceError> {
-        within(&*self.env, FENCE_TIMEOUT, answer)
+    async fn in_time<T>(
+        &self,
+        completion: impl Future<Output = Result<T, FenceError>>,
+    ) -> Result<T, FenceError> {
+        within(&*self.env, FENCE_TIMEOUT, completion)
             .await
             .unwrap_or(Err(FenceError::Unreachable))
     }

@@ -150,7 +150,7 @@ impl Ownership {
         self.spawn(crate::strays::run(Rc::clone(&self)));
         self.spawn(Rc::clone(&self).follow_salvages());
         if self.parts().thread.all().count() > 1 {
-            self.spawn(quarantine::answer_other_threads(Rc::clone(&self)));
+            self.spawn(quarantine::serve_other_threads(Rc::clone(&self)));
         }
         let mut maps = self.parts().map.subscribe();
         loop {

@@ -22,38 +22,38 @@ pub enum MetadataError {
     /// The state rejects it.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// No answer, or none that can be read, and why. The outcome is unknown, and the same question may be asked again.
+    /// No reply, or none that can be read, and why. The outcome is unknown, and the same question may be asked again.
     #[error("{0}")]
-    Unanswered(String),
+    NoReply(String),
 }
 
-/// An answer of the service.
-pub type Answer<T> = LocalBoxFuture<'static, Result<T, MetadataError>>;
+/// A reply of the service.
+pub type ReplyFuture<T> = LocalBoxFuture<'static, Result<T, MetadataError>>;
 
 /// See the module.
 pub trait Metadata {
-    /// Proposes a command; answers once it is committed and applied.
-    fn propose(&self, command: Command) -> Answer<Reply>;
-    /// Asks for fresh bands, wherever placement puts them. May answer fewer than asked for.
-    fn grant_bands(&self, request: BandRequest) -> Answer<Vec<Band>>;
+    /// Proposes a command; returns once it is committed and applied.
+    fn propose(&self, command: Command) -> ReplyFuture<Reply>;
+    /// Asks for fresh bands, wherever placement puts them. May return fewer than asked for.
+    fn grant_bands(&self, request: BandRequest) -> ReplyFuture<Vec<Band>>;
     /// Asks for a fresh chunk to rebuild a column into, wherever placement puts it.
-    fn grant_replacement(&self, request: ReplacementRequest) -> Answer<Replacement>;
+    fn grant_replacement(&self, request: ReplacementRequest) -> ReplyFuture<Replacement>;
     /// What the owner of the volume's new epoch needs; `None` unless the volume is recovering.
-    fn epoch_grant(&self, volume: VolumeId) -> Answer<Option<EpochGrant>>;
+    fn epoch_grant(&self, volume: VolumeId) -> ReplyFuture<Option<EpochGrant>>;
     /// The volume's bands as they are now; `None` if there is no such volume.
-    fn bands(&self, volume: VolumeId) -> Answer<Option<Vec<Band>>>;
+    fn bands(&self, volume: VolumeId) -> ReplyFuture<Option<Vec<Band>>>;
     /// Returns how full and how busy the cluster is. Without it nothing is rebalanced or released from quarantine.
-    fn load(&self) -> Answer<ClusterLoad> {
+    fn load(&self) -> ReplyFuture<ClusterLoad> {
         unsupported()
     }
     /// Returns the chunks in quarantine that wait for the writes of `incarnation`, by a linearizable read.
-    fn quarantined(&self, _incarnation: IncarnationId) -> Answer<Vec<QuarantinedChunk>> {
+    fn quarantined(&self, _incarnation: IncarnationId) -> ReplyFuture<Vec<QuarantinedChunk>> {
         unsupported()
     }
 }
 
-fn unsupported<T: 'static>() -> Answer<T> {
-    let error = MetadataError::Unanswered("this metadata service does not support the request".into());
+fn unsupported<T: 'static>() -> ReplyFuture<T> {
+    let error = MetadataError::NoReply("this metadata service does not support the request".into());
     Box::pin(std::future::ready(Err(error)))
 }
 
@@ -68,11 +68,11 @@ pub struct ClusterLoad {
     pub hosts_active: bool,
 }
 
-/// Asks until there is an answer.
-pub(crate) async fn insist<T>(env: &dyn Env, ask: impl Fn() -> Answer<T>) -> Result<T, Refusal> {
+/// Asks until there is a reply.
+pub(crate) async fn insist<T>(env: &dyn Env, ask: impl Fn() -> ReplyFuture<T>) -> Result<T, Refusal> {
     loop {
         match ask().await {
-            Ok(answer) => return Ok(answer),
+            Ok(reply) => return Ok(reply),
             Err(MetadataError::Refused(refusal)) => return Err(refusal),
             Err(error) => {
                 tracing::debug!(%error, "metadata request failed; retrying");

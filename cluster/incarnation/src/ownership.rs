@@ -71,7 +71,7 @@ pub trait Observer {
     /// No engine of this incarnation serves the volume any more.
     fn stopped(&self, volume: VolumeId);
 
-    /// The engine has had no lease for a while, so nobody gets an answer here: this incarnation is cut off from its
+    /// The engine has had no lease for a while, so nobody gets a reply here: this incarnation is cut off from its
     /// drives, and somebody else may serve. Hosts should not wait for the volume on this path.
     fn lost_lease(&self, _: VolumeId) {}
 
@@ -83,7 +83,7 @@ pub trait Observer {
         false
     }
 
-    /// A step begins. It ends when the answer is dropped.
+    /// A step begins. It ends when the returned guard is dropped.
     fn begins(&self, _: Step) -> StepGuard {
         Box::new(())
     }
@@ -343,7 +343,7 @@ impl Ownership {
     }
 
     /// The epoch's engine serves no more. A later epoch may have come back to this incarnation before the task of this
-    /// one has heard the answer to its hand-over: its engine is left alone.
+    /// one has heard the reply to its hand-over: its engine is left alone.
     fn stopped(&self, volume: VolumeId, owner: Owner) {
         let mut engines = self.engines.borrow_mut();
         let is_this = |engine: &Engine| engine.epoch() == owner.epoch;

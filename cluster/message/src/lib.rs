@@ -6,7 +6,7 @@
 //! | in the template | becomes |
 //! |---|---|
 //! | `` `weft pool set {name} --quota` `` | a [`Step`]: an operation with its arguments and options |
-//! | `--force`, or `` `--format raw` `` | options of the request that the message answers |
+//! | `--force`, or `` `--format raw` `` | options of the request that the message replies to |
 //! | `; ` and `, or ` | the end of a clause. A front end leaves out a clause whose options it lacks |
 //!
 //! A message is displayed in the terms of the command line. Other front ends render it in their own [`Terms`].

@@ -21,7 +21,7 @@ pub trait Listener: Send {
     /// Returns the listening address, with the port that was chosen if the caller asked for port 0.
     fn address(&self) -> SocketAddr;
 
-    /// Sets the private data that rejects a request which is dropped without an answer, or still waits when the listener is
+    /// Sets the private data that rejects a request which is dropped without a reply, or still waits when the listener is
     /// dropped.
     fn set_default_rejection(&mut self, _private_data: &[u8]) {}
 

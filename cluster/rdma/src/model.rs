@@ -54,7 +54,7 @@ struct Network {
 #[derive(Default)]
 struct Backlog {
     requests: VecDeque<(usize, Vec<u8>)>,
-    /// The reason that a request gets if it is not answered.
+    /// The reason that a request gets if it gets no reply.
     rejection: Option<Vec<u8>>,
     waker: Option<Waker>,
 }

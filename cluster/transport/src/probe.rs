@@ -18,9 +18,9 @@ const BULK: &[u8; 8] = b"WEFTBULK";
 pub const BULK_BYTES: usize = 32 << 20;
 /// The bytes of a probe that are read or written at a time.
 const BUFFER_BYTES: usize = 256 << 10;
-const ANSWER: u8 = b'W';
+const REPLY: u8 = b'W';
 
-/// Sends a probe, and waits for its answer.
+/// Sends a probe, and waits for its reply.
 pub async fn send(socket: &mut TcpStream, is_long: bool) -> io::Result<()> {
     let (marker, bytes) = if is_long {
         (LONG, LONG_BYTES)
@@ -30,7 +30,7 @@ pub async fn send(socket: &mut TcpStream, is_long: bool) -> io::Result<()> {
     send_padded(socket, marker, bytes).await
 }
 
-/// Sends a probe of [`BULK_BYTES`], and waits for its answer.
+/// Sends a probe of [`BULK_BYTES`], and waits for its reply.
 pub async fn send_bulk(socket: &mut TcpStream) -> io::Result<()> {
     send_padded(socket, BULK, BULK_BYTES).await
 }
@@ -43,13 +43,13 @@ async fn send_padded(socket: &mut TcpStream, marker: &[u8; 8], bytes: usize) -> 
         socket.write_all(&buffer).await?;
     }
     match socket.read_u8().await? {
-        ANSWER => Ok(()),
+        REPLY => Ok(()),
         _ => Err(io::ErrorKind::InvalidData.into()),
     }
 }
 
-/// Answers if the peer has sent a probe, and returns whether it has. Otherwise all bytes stay in the socket.
-pub async fn answer(socket: &mut TcpStream) -> io::Result<bool> {
+/// Replies if the peer has sent a probe, and returns whether it has. Otherwise all bytes stay in the socket.
+pub async fn reply(socket: &mut TcpStream) -> io::Result<bool> {
     let mut marker = [0; 8];
     socket.peek(&mut marker).await?;
     let bytes = match &marker {
@@ -64,6 +64,6 @@ pub async fn answer(socket: &mut TcpStream) -> io::Result<bool> {
         // The caller's thread also serves hosts.
         tokio::task::yield_now().await;
     }
-    socket.write_u8(ANSWER).await?;
+    socket.write_u8(REPLY).await?;
     Ok(true)
 }

@@ -303,7 +303,7 @@ async fn controller_info(
     let dataset_management = optional(oncs::DATASET_MANAGEMENT);
     let (mut dsm_ranges_max, mut dsm_range_blocks_max) = (DSM_RANGES_MAX, u32::MAX);
     if dataset_management {
-        // Limits that only newer controllers have; others answer with an error, and have none.
+        // Limits that only newer controllers have; others complete with an error, and have none.
         let sqe = submit::identify(Cns::CONTROLLER_CSI, 0);
         let command = Command::new(sqe, Payload::In(IDENTIFY_BYTES as u32));
         if let Ok(completion) = admin.submit(command).await

@@ -11,7 +11,7 @@ use weft_block::batch::recent;
 use weft_block::{BlockError, Io};
 use weft_proto::nvme::status::Status;
 
-use crate::connection::Answer;
+use crate::connection::PendingCompletion;
 use crate::controller::Controller;
 use crate::metrics::Op;
 use crate::qpair::Completion;
@@ -39,14 +39,14 @@ pub(super) fn some_at_a_time(mut next: impl FnMut() -> Option<Started> + 'static
     if !may_be_more {
         return Io::running(all);
     }
-    // A task of its own, so that the rest happens whether the answer is waited for or not.
+    // A task of its own, so that the rest happens whether the completion is waited for or not.
     let all = tokio::task::spawn_local(all);
     Io::running(async move { all.await.unwrap_or(Err(BlockError::Unknown)) })
 }
 
-/// A command on its way. Its answer is checked for success and counted when it is polled.
+/// A command on its way. Its completion is checked for success and counted when it is polled.
 pub(super) struct Started {
-    pub(super) answer: Answer,
+    pub(super) pending: PendingCompletion,
     pub(super) controller: Rc<Controller>,
     pub(super) op: Op,
     pub(super) subject: Subject,
@@ -61,7 +61,7 @@ impl Future for Started {
     type Output = Result<Completion, Failure>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let outcome = match ready!(Pin::new(&mut self.answer).poll(context)) {
+        let outcome = match ready!(Pin::new(&mut self.pending).poll(context)) {
             Ok(completion) if !completion.status.is_success() => {
                 Err(Failure::Status(completion.status, self.subject))
             }

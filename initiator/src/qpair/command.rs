@@ -58,7 +58,7 @@ impl Command {
     }
 }
 
-/// An answered command.
+/// A completed command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Completion {
     /// How it ended.
@@ -69,7 +69,7 @@ pub struct Completion {
     pub data: Bytes,
 }
 
-/// Why a command was not answered. The connection has ended, unless the command had to be begun by then.
+/// Why a command was not completed. The connection has ended, unless the command had to be begun by then.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
     /// No byte of it was handed to the socket: it will never be executed.
@@ -95,10 +95,10 @@ pub enum CloseReason {
     /// The controller broke the protocol. It was sent an H2CTermReq, unless a PDU was half written.
     #[error("protocol violation by the controller: {0}")]
     Protocol(TermReason),
-    /// A command had no answer in time. NVMe/TCP has no safe way to go on: its data may still move.
+    /// A command had no completion in time. NVMe/TCP has no safe way to go on: its data may still move.
     #[error("command timed out")]
     CommandTimeout,
-    /// A Keep Alive had no answer in time.
+    /// A Keep Alive had no completion in time.
     #[error("keep alive timed out")]
     KeepAliveTimeout,
     /// The controller stopped accepting this association's commands.

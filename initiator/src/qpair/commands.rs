@@ -40,7 +40,7 @@ struct InFlight<T, X> {
 
 #[derive(Debug)]
 struct Slot<T, X> {
-    /// Four bits, so that a late answer is not taken for the slot's next command.
+    /// Four bits, so that a late completion is not taken for the slot's next command.
     generation: u16,
     in_flight: Option<InFlight<T, X>>,
 }
@@ -56,8 +56,8 @@ pub(crate) struct Commands<T, W: Wire> {
     /// Commands that wait for the transport or for a slot, in order.
     waiting: VecDeque<(Command, T)>,
     completions: VecDeque<(T, Result<Completion, CommandError>)>,
-    /// When the youngest of the commands was started that have been answered.
-    answered: Option<Instant>,
+    /// When the youngest of the commands was started that have been completed.
+    last_completed: Option<Instant>,
 }
 
 impl<T, W: Wire> Commands<T, W> {
@@ -76,11 +76,11 @@ impl<T, W: Wire> Commands<T, W> {
             free: (0..depth).rev().collect(),
             waiting: VecDeque::new(),
             completions: VecDeque::new(),
-            answered: None,
+            last_completed: None,
         }
     }
 
-    /// Commands that have no answer yet, waiting ones included.
+    /// Commands that have no completion yet, waiting ones included.
     pub(crate) fn outstanding(&self) -> usize {
         self.slots.len() - self.free.len() + self.waiting.len()
     }
@@ -141,12 +141,12 @@ impl<T, W: Wire> Commands<T, W> {
             .min()
     }
 
-    /// When the youngest of the commands was started that have been answered: what was sent then has arrived.
-    pub(crate) fn answered(&self) -> Option<Instant> {
-        self.answered
+    /// When the youngest of the commands was started that have been completed: what was sent then has arrived.
+    pub(crate) fn last_completed(&self) -> Option<Instant> {
+        self.last_completed
     }
 
-    /// The connection has ended. Commands without an answer complete as lost, or as not sent where no byte of them
+    /// The connection has ended. Commands without a completion end as lost, or as not sent where no byte of them
     /// was handed to the transport, nor will be. Only the first reason counts.
     pub(crate) fn handle_closed(&mut self, reason: CloseReason) {
         if self.closed().is_some() {
@@ -229,7 +229,7 @@ impl<T, W: Wire> Commands<T, W> {
             return;
         };
         self.free.push(index);
-        self.answered = self.answered.max(Some(command.started));
+        self.last_completed = self.last_completed.max(Some(command.started));
         self.completions
             .push_back((command.context, Ok(finish(command.transfer))));
     }

@@ -26,7 +26,7 @@ use super::{
 };
 
 /// R2T that a controller may keep outstanding per command. A guess: enough to hide a round trip per
-/// MAXH2CDATA; each is answered at once and its bytes are only ever asked for once, so it bounds no memory.
+/// MAXH2CDATA; each is served at once and its bytes are only ever asked for once, so it bounds no memory.
 const R2T_MAX: u32 = 16;
 
 /// Bytes that a read of the socket can take at least. Measured elsewhere to be where larger reads gain nothing.

@@ -29,7 +29,7 @@ struct Peer {
 }
 
 impl Peer {
-    /// A queue pair that has been answered its ICReq, and the other end of it.
+    /// A queue pair that has received its ICResp, and the other end of it.
     fn initialised(options: QueueOptions, agreed: Digests, maxh2cdata: u32) -> (Self, HostQueue<u32>) {
         let mut queue = HostQueue::new(options);
         let mut peer = Self {
@@ -523,7 +523,7 @@ fn silence_past_the_command_timeout_ends_the_connection() {
 }
 
 #[test]
-fn what_was_sent_last_of_all_that_was_answered_tells_when_the_controller_was_there() {
+fn what_was_sent_last_of_all_that_completed_tells_when_the_controller_was_there() {
     let (mut peer, mut queue) = Peer::initialised(options(), Digests::default(), 4096);
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
@@ -535,13 +535,17 @@ fn what_was_sent_last_of_all_that_was_answered_tells_when_the_controller_was_the
         .iter()
         .map(|pdu| capsule(pdu).0.cid.get())
         .collect();
-    assert_eq!(queue.answered(), None, "nothing is known of what was only sent");
+    assert_eq!(
+        queue.last_completed(),
+        None,
+        "nothing is known of what was only sent"
+    );
     peer.respond(&mut queue, cids[1], Status::SUCCESS);
-    assert_eq!(queue.answered(), Some(at(100)));
+    assert_eq!(queue.last_completed(), Some(at(100)));
     peer.respond(&mut queue, cids[0], Status::SUCCESS);
-    assert_eq!(queue.answered(), Some(at(100)), "an older one adds nothing");
+    assert_eq!(queue.last_completed(), Some(at(100)), "an older one adds nothing");
     queue.handle_closed(CloseReason::PeerClosed);
-    assert_eq!(queue.answered(), Some(at(100)), "the third one was lost");
+    assert_eq!(queue.last_completed(), Some(at(100)), "the third one was lost");
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! The life of one association: who may have one, what is heard through it of namespaces that come and change, and how
-//! it ends when a peer says nothing, an answer stays away, or nobody holds it any more.
+//! it ends when a peer says nothing, a completion is overdue, or nobody holds it any more.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -48,7 +48,7 @@ fn whom_nobody_expects_is_refused() {
 }
 
 #[test]
-fn a_target_that_answers_slowly_may_take_longer_than_the_connect_timeout() {
+fn a_target_that_responds_slowly_may_take_longer_than_the_connect_timeout() {
     run(async {
         let node = memory_node().await;
         let (link, address) = Link::start(node.address).await;
@@ -137,7 +137,7 @@ fn a_controller_that_is_let_go_leaves_no_association() {
 }
 
 #[test]
-fn a_write_without_an_answer_is_unknown_and_ends_the_association() {
+fn a_write_without_a_completion_is_unknown_and_ends_the_association() {
     run(async {
         let (node, faults) = faulty_node().await;
         let controller = Controller::connect(ConnectOptions {
@@ -208,7 +208,7 @@ fn silence_is_noticed_by_keep_alive() {
             let Ok(controller) = connect.await else {
                 continue;
             };
-            // Long enough for several keep alives to be answered.
+            // Long enough for several keep alives to be completed.
             tokio::time::sleep(3 * kato).await;
             if controller.closed_reason().is_none() {
                 relay.set_silent(true);
@@ -241,8 +241,8 @@ fn traffic_stands_in_for_keep_alives_until_it_ends() {
             while start.elapsed() < kato * 2 {
                 let sent = Instant::now();
                 tokio::time::sleep(kato / 10).await;
-                let answered = namespace.read(range(2, 1)).await.is_ok();
-                slowest = slowest.max(if answered { sent.elapsed() } else { kato });
+                let has_completed = namespace.read(range(2, 1)).await.is_ok();
+                slowest = slowest.max(if has_completed { sent.elapsed() } else { kato });
             }
             if slowest > kato / 5 {
                 continue;

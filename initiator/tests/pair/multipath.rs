@@ -58,7 +58,7 @@ async fn multipath(nodes: &[Node; 2], kato: Duration) -> Multipath {
     device
 }
 
-/// Writes blocks one after another until told to stop; answers how many. Each load has blocks of its own.
+/// Writes blocks one after another until told to stop; returns how many. Each load has blocks of its own.
 fn load(device: Multipath, number: u64, stop: Rc<Cell<bool>>) -> JoinHandle<u64> {
     tokio::task::spawn_local(async move {
         let mut count = 0;
@@ -228,7 +228,7 @@ fn a_silent_path_is_left_within_its_keep_alive() {
 }
 
 #[test]
-fn a_write_without_an_answer_is_sent_again_only_when_its_first_attempt_has_quiesced() {
+fn a_write_without_a_completion_is_sent_again_only_when_its_first_attempt_has_quiesced() {
     run(async {
         let device = MemoryDrive::device(64 << 20);
         let (multi, _nodes, _relay) = behind_a_silent_path(&device).await;

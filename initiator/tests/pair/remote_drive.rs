@@ -1,4 +1,4 @@
-//! A drive of another node: it answers at once while it is away, comes back by itself, and is reserved by keys.
+//! A drive of another node: it completes commands at once while it is away, comes back by itself, and is reserved by keys.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -19,7 +19,7 @@ use crate::rig::{
 };
 
 #[test]
-fn a_remote_drive_answers_at_once_and_comes_back() {
+fn a_remote_drive_completes_at_once_and_comes_back() {
     run(async {
         let device = MemoryDrive::device(64 << 20);
         let node = Node::start(device.clone(), AnaState::OPTIMIZED).await;
@@ -179,7 +179,7 @@ fn a_preempt_waits_no_longer_than_its_deadline() {
             "the write is in execution"
         );
         faults.release();
-        // It was in execution when it was preempted: either answer is true to what happened.
+        // It was in execution when it was preempted: either status is true to what happened.
         assert!(matches!(
             write.await,
             Ok(()) | Err(BlockError::ReservationConflict)

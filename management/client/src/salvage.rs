@@ -15,7 +15,7 @@ use crate::node::node_named;
 use crate::volume::volume_named;
 use crate::{Client, Error, Result, format_count, view};
 
-/// A request that the volume's owner has yet to answer.
+/// A request that the volume's owner has yet to complete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingSalvage {
     volume: VolumeId,
@@ -109,7 +109,7 @@ impl Client {
         })
     }
 
-    /// Returns the owner's answer, or `None` while there is none.
+    /// Returns the owner's result, or `None` while there is none.
     ///
     /// # Errors
     /// `Refused` if the volume cannot be salvaged, or if another request has replaced this one.

@@ -28,7 +28,7 @@ pub(crate) const READY: &str = "ready";
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A path that answers Keep Alives is dropped only after this. Its volume may be throttled, or wait for drives.
+/// A path that completes Keep Alives is dropped only after this. Its volume may be throttled, or wait for drives.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// I/O waits for ever, as it does with the kernel's paths.

@@ -11,7 +11,7 @@ use weft_state::security::{Grant, PublicKey, TrustList};
 
 use super::{ClientError, MESSAGE_BYTES_MAX, MetadataClient, attempt, open};
 use crate::envelope::{self, Kind};
-use crate::wire::{SecurityAnswer, SecurityRequest};
+use crate::wire::{SecurityReply, SecurityRequest};
 
 type Result<T> = std::result::Result<T, ClientError>;
 
@@ -59,7 +59,7 @@ impl MetadataClient {
     /// Reads the map, as the holder of an unused join token.
     pub async fn map_for_joining(&self) -> Result<ClusterMap> {
         match self.call_security(SecurityRequest::Invitation).await? {
-            SecurityAnswer::Map(map) => Ok(*map),
+            SecurityReply::Map(map) => Ok(*map),
             _ => Err(ClientError::Unexpected),
         }
     }
@@ -67,19 +67,19 @@ impl MetadataClient {
     /// Adds a node with `key`, as the holder of a join token.
     pub async fn join(&self, node: NewNode, key: PublicKey) -> Result<(NodeId, TrustList)> {
         match self.call_security(SecurityRequest::Join { node, key }).await? {
-            SecurityAnswer::Joined(node, trust) => Ok((node, *trust)),
+            SecurityReply::Joined(node, trust) => Ok((node, *trust)),
             _ => Err(ClientError::Unexpected),
         }
     }
 
     async fn change_trust(&self, request: SecurityRequest) -> Result<TrustList> {
         match self.call_security(request).await? {
-            SecurityAnswer::TrustList(trust) => Ok(*trust),
+            SecurityReply::TrustList(trust) => Ok(*trust),
             _ => Err(ClientError::Unexpected),
         }
     }
 
-    fn call_security(&self, request: SecurityRequest) -> BoxFuture<'_, Result<SecurityAnswer>> {
+    fn call_security(&self, request: SecurityRequest) -> BoxFuture<'_, Result<SecurityReply>> {
         let proposal = envelope::seal(Kind::PROPOSAL, &request);
         let asked = self.ask_on(move |channel| {
             let proposal = proposal.clone();
@@ -95,11 +95,11 @@ impl MetadataClient {
         });
         async move {
             let (sealed, messages) = asked.await?;
-            let mut answer: SecurityAnswer = open(Kind::PROPOSAL, &sealed)?;
-            crate::status::restore_all(answer.message_mut(), &messages);
-            match answer {
-                SecurityAnswer::Refused(refusal) => Err(refusal.into()),
-                answer => Ok(answer),
+            let mut reply: SecurityReply = open(Kind::PROPOSAL, &sealed)?;
+            crate::status::restore_all(reply.message_mut(), &messages);
+            match reply {
+                SecurityReply::Refused(refusal) => Err(refusal.into()),
+                reply => Ok(reply),
             }
         }
         .boxed()

@@ -75,7 +75,7 @@ impl MetadataClient {
         let mut probes = FuturesUnordered::from_iter(probes);
         while let Some((other, reply)) = probes.next().await {
             match reply.ok().and_then(|reply| reply.result) {
-                Some(grpc::query_reply::Result::Answer(_)) => return self.leads(other),
+                Some(grpc::query_reply::Result::Reply(_)) => return self.leads(other),
                 Some(grpc::query_reply::Result::Redirect(to)) if !to.leader_address.is_empty() => {
                     if to.leader_address == address {
                         break;

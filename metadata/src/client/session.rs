@@ -199,7 +199,7 @@ impl MetadataClient {
             mut is_live,
         } = session;
         let mut due = Instant::now();
-        let mut answered = Instant::now();
+        let mut replied_at = Instant::now();
         let mut search = pin!(Fuse::terminated());
         while is_live {
             tokio::select! {
@@ -207,18 +207,18 @@ impl MetadataClient {
                 message = replies.message() => {
                     let ack = self.heard(&address, message.unwrap_or_default())?;
                     is_live = ack.live;
-                    answered = Instant::now();
-                    due = next_heartbeat(due, answered, ack);
+                    replied_at = Instant::now();
+                    due = next_heartbeat(due, replied_at, ack);
                     search.set(Fuse::terminated());
                 }
                 () = tokio::time::sleep_until(due) => {
                     due = Instant::now() + HEARTBEAT;
                     let is_closed = matches!(beats.try_send(heartbeat), Err(TrySendError::Closed(_)));
-                    if is_closed || answered.elapsed() > self.scaled(SESSION_TIMEOUT) {
+                    if is_closed || replied_at.elapsed() > self.scaled(SESSION_TIMEOUT) {
                         self.failed(&address);
                         return None;
                     }
-                    if search.is_terminated() && answered.elapsed() > self.scaled(SESSION_SILENCE) {
+                    if search.is_terminated() && replied_at.elapsed() > self.scaled(SESSION_SILENCE) {
                         self.timed_out(&address);
                         let incarnation = IncarnationId(heartbeat.incarnation);
                         search.set(self.search(incarnation, BTreeSet::from([address.clone()])).fuse());

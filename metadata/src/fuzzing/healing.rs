@@ -22,7 +22,7 @@ use weft_state::tiers::{FastPool, TierCommand};
 use weft_state::{ClusterState, Command, Level};
 
 use crate::envelope::{self, Kind};
-use crate::wire::{Answer, Query};
+use crate::wire::{Query, QueryReply};
 
 const VOLUME: VolumeId = VolumeId(1);
 
@@ -236,11 +236,11 @@ pub(super) fn seeds(state: &ClusterState) -> Vec<(u8, Vec<u8>)> {
         Query::Health,
     ];
     seeds.extend(queries.map(|query| (6, envelope::seal(Kind::QUERY, &query))));
-    let answers = [
-        Answer::Quarantined(state.quarantined(IncarnationId(1))),
-        Answer::Events(events),
-        Answer::Health(Box::new(assess(&state, &Reports::new(), &RaftView::default(), 1))),
+    let replies = [
+        QueryReply::Quarantined(state.quarantined(IncarnationId(1))),
+        QueryReply::Events(events),
+        QueryReply::Health(Box::new(assess(&state, &Reports::new(), &RaftView::default(), 1))),
     ];
-    seeds.extend(answers.map(|answer| (7, envelope::seal(Kind::QUERY, &answer))));
+    seeds.extend(replies.map(|reply| (7, envelope::seal(Kind::QUERY, &reply))));
     seeds
 }

@@ -23,7 +23,7 @@ impl<'a> Judge<'a> {
         let _ = self.open::<T>(kind);
     }
 
-    /// As [`Self::judge`], and answers what it held.
+    /// As [`Self::judge`], and returns what it held.
     pub(super) fn open<T: Serialize + DeserializeOwned>(&mut self, kind: Kind) -> Option<T> {
         let opened = if self.sealed {
             envelope::open::<T>(kind, self.bytes).ok()

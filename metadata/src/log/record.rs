@@ -10,7 +10,7 @@
 //!
 //! `sequence` counts records over all segments; a record that does not continue it belongs to an earlier life of the
 //! file. `batch` counts flushes: a valid record two batches after a broken one proves that the broken one had been
-//! answered, and then the log is damaged and not merely torn.
+//! acknowledged, and then the log is damaged and not merely torn.
 
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};

@@ -287,7 +287,7 @@ fn crash(directory: &Path) -> tempfile::TempDir {
 }
 
 #[test]
-fn a_crash_after_any_answer_loses_nothing_that_was_answered() {
+fn a_crash_after_any_acknowledgement_loses_nothing_acknowledged() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(async {
         let directory = tempfile::tempdir().unwrap();

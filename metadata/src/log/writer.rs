@@ -19,7 +19,7 @@ use crate::metrics;
 use crate::raft::TypeConfig;
 use crate::raft::types::{LogId, Vote};
 
-/// Writes of one flush. Bounds the memory of a batch, and how late its first one is answered.
+/// Writes of one flush. Bounds the memory of a batch, and how late its first one is acknowledged.
 const BATCH_MAX: usize = 256;
 /// How long a former process on the same log may take to end.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -142,16 +142,16 @@ impl Files {
                 tracing::error!(%error, "the Raft log cannot be written; this member stops");
             }
             for done in waiting {
-                let answer = match &result {
+                let flushed = match &result {
                     Ok(()) => Ok(()),
                     Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
                 };
                 match done {
                     Done::Nobody => {}
-                    Done::Callback(callback) => callback.io_completed(answer),
+                    Done::Callback(callback) => callback.io_completed(flushed),
                     Done::Waiter(waiter) => {
                         // Whoever asked may have gone.
-                        let _ = waiter.send(answer);
+                        let _ = waiter.send(flushed);
                     }
                 }
             }

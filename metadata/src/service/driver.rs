@@ -30,8 +30,8 @@ const UNCONFIRMED: Duration = Duration::from_millis(50);
 const SPACE_POLL: Duration = Duration::from_secs(5);
 /// Until a probed control port counts as one that does not refuse.
 const PROBE: Duration = Duration::from_millis(500);
-/// A Raft member answers if it has done so within this time, which is well below the least node timeout.
-const ANSWERED: Duration = Duration::from_millis(400);
+/// A Raft member responds if it has done so within this time, which is well below the least node timeout.
+const RESPONSIVE_WITHIN: Duration = Duration::from_millis(400);
 
 /// What sessions and probes tell.
 #[derive(Clone, Copy, Debug)]
@@ -40,7 +40,7 @@ pub(super) enum Event {
     Heartbeat(IncarnationId),
     /// A session broke.
     Broken(IncarnationId),
-    /// A probe was refused, or else had no answer.
+    /// A probe was refused, or else had no reply.
     Probed(IncarnationId, bool),
     /// A probe was accepted.
     Accepted(IncarnationId),
@@ -162,7 +162,7 @@ impl Driver {
                 due = started + core.due(now);
                 continue;
             }
-            core.set_answering(self.answering());
+            core.set_answering(self.responsive());
             let (map, changed) = self.shared.map_since(decided_on);
             decided_on = Some(map.version);
             let decisions = core.decide_after(now, &map, changed.as_ref());
@@ -183,7 +183,7 @@ impl Driver {
         if resigns {
             let reason =
                 "most agents answer, and their heartbeats do not arrive; check this node's MTU and network";
-            tokio::spawn(self.clone().resign(self.answering(), reason));
+            tokio::spawn(self.clone().resign(self.responsive(), reason));
         }
         for (incarnation, address) in probes {
             tokio::spawn(probe(incarnation, address, self.events.clone()));
@@ -211,13 +211,15 @@ impl Driver {
         true
     }
 
-    /// Returns the other nodes whose Raft members answer.
-    fn answering(&self) -> BTreeSet<NodeId> {
+    /// Returns the other nodes whose Raft members respond.
+    fn responsive(&self) -> BTreeSet<NodeId> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let answers = metrics.heartbeat.iter().flatten();
-        answers
-            .filter(|(member, at)| **member != metrics.id && at.is_some_and(|at| at.elapsed() < ANSWERED))
+        let heartbeats = metrics.heartbeat.iter().flatten();
+        heartbeats
+            .filter(|(member, at)| {
+                **member != metrics.id && at.is_some_and(|at| at.elapsed() < RESPONSIVE_WITHIN)
+            })
             .map(|(member, _)| node_of(*member))
             .collect()
     }
@@ -305,11 +307,11 @@ impl Driver {
 fn log_reply(reply: &Reply) {
     match reply {
         Reply::Batch(replies) => replies.iter().for_each(log_reply),
-        Reply::Takeovers(answers) => {
-            let granted = answers.iter().filter(|(_, answer)| answer.is_ok()).count();
+        Reply::Takeovers(takeovers) => {
+            let granted = takeovers.iter().filter(|(_, takeover)| takeover.is_ok()).count();
             metrics::takeovers(granted as u64);
-            for (volume, answer) in answers {
-                match answer {
+            for (volume, takeover) in takeovers {
+                match takeover {
                     Ok(epoch) => tracing::info!(%volume, %epoch, "epoch granted"),
                     Err(refusal) => tracing::debug!(%volume, %refusal, "epoch not granted"),
                 }

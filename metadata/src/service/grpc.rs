@@ -37,7 +37,7 @@ use crate::envelope::{self, Kind};
 use crate::log::ENTRIES_BYTES_MAX;
 use crate::raft::{Proposal, TypeConfig};
 use crate::store::Shared;
-use crate::wire::{Answer, Proposed, Query, Status};
+use crate::wire::{Proposed, Query, QueryReply, Status};
 
 /// The most attempts to commit a proposal that conflicts with newer state. After the last attempt, the refusal is returned.
 const PROPOSALS_MAX: u32 = 5;
@@ -470,25 +470,25 @@ impl grpc::metadata_server::Metadata for ClientService {
                     .shared
                     .read(|state| rights::check_query(state, &origin.access, query));
                 checked.map_err(|denial| origin.refuse(&denial))?;
-                let answer = self.shared.read(|state| match (query, &scope) {
+                let reply = self.shared.read(|state| match (query, &scope) {
                     (Query::Map, Some(scope)) => {
                         let is_visible = |volume: &_| rights::sees(&origin.access, volume);
-                        Answer::Map(Box::new(state.excerpt(scope, is_visible)))
+                        QueryReply::Map(Box::new(state.excerpt(scope, is_visible)))
                     }
                     (Query::Map, None) if request.without_volumes => {
-                        Answer::Map(Box::new(state.map.without_volumes()))
+                        QueryReply::Map(Box::new(state.map.without_volumes()))
                     }
                     (Query::Health, Some(scope)) => {
-                        Answer::Health(Box::new(self.monitor.assess_scope(state, scope)))
+                        QueryReply::Health(Box::new(self.monitor.assess_scope(state, scope)))
                     }
                     (query, _) => {
-                        query.answer(state, || self.status(state), || self.monitor.assess_state(state))
+                        query.evaluate(state, || self.status(state), || self.monitor.assess_state(state))
                     }
                 });
-                let answer = self
+                let reply = self
                     .shared
-                    .read(|state| rights::redact(state, &origin.access, query, answer));
-                grpc::query_reply::Result::Answer(envelope::seal(Kind::QUERY, &answer))
+                    .read(|state| rights::redact(state, &origin.access, query, reply));
+                grpc::query_reply::Result::Reply(envelope::seal(Kind::QUERY, &reply))
             }
             Err(redirected) => grpc::query_reply::Result::Redirect(self.redirect(redirected, hearsay)),
         };

@@ -28,8 +28,8 @@ use plan::{Change, next_change};
 const MEMBERSHIP_STEP: Duration = Duration::from_millis(50);
 /// Between looks at the membership.
 const MEMBERSHIP_TICK: Duration = HEARTBEAT.saturating_mul(2);
-/// A member that has been silent for longer does not answer now. Some eight heartbeats.
-const ANSWERS: Duration = Duration::from_secs(1);
+/// A member that has been silent for longer does not respond now. Some eight heartbeats.
+const RESPONSIVE_WITHIN: Duration = Duration::from_secs(1);
 /// A leader resigns when a write to its log has been pending for this long. The voters that share its trouble count as
 /// impaired by then.
 const RESIGN_AFTER: Duration = SYNC_MAX.saturating_mul(2);
@@ -153,7 +153,7 @@ struct Members {
     learners: BTreeSet<u64>,
     /// Voters are being changed: a majority of the old ones and one of the new ones is needed until that is finished.
     changing: bool,
-    /// They answer, and have the log but for what is under way.
+    /// They respond, and have the log but for what is under way.
     ready: BTreeSet<u64>,
     /// The members with no reply, or with a hung disk, for longer than a voter is waited for.
     lost: BTreeSet<u64>,
@@ -171,8 +171,8 @@ impl Members {
     ) -> Self {
         let membership = metrics.membership_config.membership();
         let silence = |member: &u64| {
-            let answered = metrics.heartbeat.as_ref()?.get(member)?.as_ref()?;
-            Some(answered.elapsed())
+            let replied_at = metrics.heartbeat.as_ref()?.get(member)?.as_ref()?;
+            Some(replied_at.elapsed())
         };
         // A member whose agent has no incarnation yet can vote all the same.
         let impairment = |member: &u64| {
@@ -190,8 +190,8 @@ impl Members {
             .map(|member| (member, known.get(&member).copied().unwrap_or(now)))
             .collect();
         let is_ready = |member: &u64| {
-            let answers = silence(member).is_some_and(|silence| silence < ANSWERS);
-            *member == metrics.id || answers && has_log(member) && impairment(member).is_none()
+            let responds = silence(member).is_some_and(|silence| silence < RESPONSIVE_WITHIN);
+            *member == metrics.id || responds && has_log(member) && impairment(member).is_none()
         };
         let is_lost = |member: &u64| {
             let has_hung = matches!(impairment(member), Some(Impairment::DiskStalled(age)) if *age > timeout);

@@ -60,7 +60,7 @@ const RECONNECT_AFTER: Duration = Duration::from_secs(1);
 /// AppendEntries of one stream that a member works on at once, so that a heartbeat whose reply waits for a sync does
 /// not hold up the next ones.
 const PIPELINE_DEPTH: usize = 16;
-/// Between attempts to reach a member that does not answer. Short: a restarted member should not wait for it.
+/// Between attempts to reach a member that does not respond. Short: a restarted member should not wait for it.
 const BACKOFF: Duration = Duration::from_millis(100);
 /// The same after some seconds. For one that needs a snapshot the leader reads that whole before each attempt.
 const LONG_BACKOFF: Duration = Duration::from_secs(1);
@@ -135,13 +135,13 @@ pub(super) struct Peer {
     waiting_since: Option<Instant>,
 }
 
-/// AppendEntries and their answers, in order, on one stream: most of what an idle leader does is to send heartbeats, and
+/// AppendEntries and their replies, in order, on one stream: most of what an idle leader does is to send heartbeats, and
 /// a call for each would have a stream of its own, with headers both ways.
 #[derive(Debug)]
 struct Appends {
     requests: mpsc::Sender<RaftMessage>,
-    answers: Streaming<RaftMessage>,
-    /// Requests that were sent and have no answer yet.
+    replies: Streaming<RaftMessage>,
+    /// Requests that were sent and have no reply yet.
     pending: usize,
 }
 
@@ -150,10 +150,10 @@ impl Appends {
     async fn open(mut client: RaftClient, first: RaftMessage) -> Result<Self, Status> {
         let (requests, sent) = mpsc::channel(PIPELINE_DEPTH);
         let outbound = tokio_stream::once(first).chain(ReceiverStream::new(sent));
-        let answers = client.append_entries(outbound).await?;
+        let replies = client.append_entries(outbound).await?;
         Ok(Self {
             requests,
-            answers: answers.into_inner(),
+            replies: replies.into_inner(),
             pending: 1,
         })
     }
@@ -164,13 +164,13 @@ impl Appends {
         Ok(())
     }
 
-    /// Waits for the answer to the last request, and skips those to earlier ones. Cancel safe.
-    async fn last_answer(&mut self) -> Result<RaftMessage, Status> {
+    /// Waits for the reply to the last request, and skips those to earlier ones. Cancel safe.
+    async fn last_reply(&mut self) -> Result<RaftMessage, Status> {
         loop {
-            let answer = self.answers.message().await?.ok_or_else(stream_ended)?;
+            let reply = self.replies.message().await?.ok_or_else(stream_ended)?;
             self.pending -= 1;
             if self.pending == 0 {
-                return Ok(answer);
+                return Ok(reply);
             }
         }
     }
@@ -213,7 +213,7 @@ impl Peer {
         }
     }
 
-    /// Sends one message, and answers what the peer's openraft answered.
+    /// Sends one message, and returns what the peer's openraft replied.
     async fn call<Req, Resp, F>(
         &mut self,
         message: &Req,
@@ -225,22 +225,22 @@ impl Peer {
         F: Future<Output = Result<Response<RaftMessage>, Status>>,
     {
         let client = self.client()?;
-        let answer = call(client, self.request(message));
-        let answer = async { Ok(answer.await?.into_inner()) };
-        self.within(VOTE_TIMEOUT, answer).await
+        let reply = call(client, self.request(message));
+        let reply = async { Ok(reply.await?.into_inner()) };
+        self.within(VOTE_TIMEOUT, reply).await
     }
 
-    /// Waits for the answer of the peer's openraft, and forgets a connection that has failed or stays silent.
+    /// Waits for the reply of the peer's openraft, and forgets a connection that has failed or stays silent.
     async fn within<Resp: DeserializeOwned>(
         &mut self,
         timeout: Duration,
-        answer: impl Future<Output = Result<RaftMessage, Status>>,
+        reply: impl Future<Output = Result<RaftMessage, Status>>,
     ) -> Result<Resp, RPCError<TypeConfig>> {
         let waiting_since = *self.waiting_since.get_or_insert_with(Instant::now);
-        match tokio::time::timeout(timeout, answer).await {
-            Ok(Ok(answer)) => {
+        match tokio::time::timeout(timeout, reply).await {
+            Ok(Ok(reply)) => {
                 self.waiting_since = None;
-                envelope::open(Kind::RAFT, &answer.body).map_err(|error| NetworkError::new(&error).into())
+                envelope::open(Kind::RAFT, &reply.body).map_err(|error| NetworkError::new(&error).into())
             }
             Ok(Err(status)) => {
                 self.connected = None;
@@ -274,25 +274,25 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let mut appends = self.appends.take();
         // With this request.
         let pending = appends.as_ref().map_or(0, |kept| kept.pending) + 1;
-        let answer = async {
+        let reply = async {
             if let Some(kept) = &mut appends
                 && kept.send(request.clone()).is_ok()
-                && let Ok(answer) = kept.last_answer().await
+                && let Ok(reply) = kept.last_reply().await
             {
-                return Ok(answer);
+                return Ok(reply);
             }
             // What was kept may have ended long ago, with the peer's process. Entries may be sent twice.
             appends = None;
             let opened = Appends::open(client, request).await?;
-            appends.insert(opened).last_answer().await
+            appends.insert(opened).last_reply().await
         };
         let timeout = match self.keeps_stream {
             true => option.soft_ttl().max(HEARTBEAT_TIMEOUT),
             // Given up, they would only be sent again, with those that have come since.
             false => option.soft_ttl().max(APPEND_TIMEOUT),
         };
-        let reply = self.within::<AppendReply>(timeout, answer).await;
-        // A late answer shows that the connection works, too.
+        let reply = self.within::<AppendReply>(timeout, reply).await;
+        // A late reply shows that the connection works, too.
         if appends.as_ref().is_some_and(|kept| kept.pending < pending) {
             self.waiting_since = None;
         }
@@ -466,11 +466,11 @@ impl grpc::raft_server::Raft for RaftService {
         requests: Request<Streaming<RaftMessage>>,
     ) -> Result<Response<Self::AppendEntriesStream>, Status> {
         let (service, origin) = (self.clone(), std::sync::Arc::new(Origin::of(&requests)));
-        let answers = requests.into_inner().map(move |request| {
+        let replies = requests.into_inner().map(move |request| {
             let (service, origin) = (service.clone(), origin.clone());
             async move { service.append(&origin, request?).await }
         });
-        Ok(Response::new(answers.buffered(PIPELINE_DEPTH).boxed()))
+        Ok(Response::new(replies.buffered(PIPELINE_DEPTH).boxed()))
     }
 
     async fn vote(&self, message: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {

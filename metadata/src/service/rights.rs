@@ -6,7 +6,7 @@ use weft_state::security::{Phase, Role};
 use weft_state::{ClusterState, Command, Refusal};
 
 use crate::access::is_administrator;
-use crate::wire::{Answer, Proposed, Query};
+use crate::wire::{Proposed, Query, QueryReply};
 
 /// Checks the caller against the state, which may be newer than the listener's copy of the trust list.
 pub(super) fn check_caller(state: &ClusterState, access: &Access) -> Result<(), Denial> {
@@ -129,25 +129,25 @@ pub(super) fn sees(access: &Access, volume: &weft_state::map::Volume) -> bool {
     }
 }
 
-/// Removes from the answer to `query` what the holder of a credential may not see.
-pub(super) fn redact(state: &ClusterState, access: &Access, query: Query, answer: Answer) -> Answer {
-    let Some(role) = access.role() else { return answer };
+/// Removes from the reply to `query` what the holder of a credential may not see.
+pub(super) fn redact(state: &ClusterState, access: &Access, query: Query, reply: QueryReply) -> QueryReply {
+    let Some(role) = access.role() else { return reply };
     if let Query::VolumeSecrets(volume) = query {
-        return Answer::HostSecrets(state.secrets_of_hosts(volume, operator_name(access)));
+        return QueryReply::HostSecrets(state.secrets_of_hosts(volume, operator_name(access)));
     }
-    match (answer, role) {
-        (Answer::Map(map), _) => Answer::Map(Box::new(match access.replicated() {
+    match (reply, role) {
+        (QueryReply::Map(map), _) => QueryReply::Map(Box::new(match access.replicated() {
             Some(granted) => map.as_seen_by_second_site(granted),
             None => map.as_seen_by(role),
         })),
-        (Answer::Status(mut status), Role::VolumeOperator(pools)) => {
+        (QueryReply::Status(mut status), Role::VolumeOperator(pools)) => {
             status.pools.retain(|pool, _| pools.contains(pool));
-            Answer::Status(status)
+            QueryReply::Status(status)
         }
-        (Answer::Health(mut health), Role::VolumeOperator(pools)) => {
+        (QueryReply::Health(mut health), Role::VolumeOperator(pools)) => {
             health.restrict_to(&state.map, pools);
-            Answer::Health(health)
+            QueryReply::Health(health)
         }
-        (answer, _) => answer,
+        (reply, _) => reply,
     }
 }

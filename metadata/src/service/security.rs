@@ -12,7 +12,7 @@ use super::{ClientService, ServiceError, rights};
 use crate::access::{Origin, is_administrator};
 use crate::actor::Caller;
 use crate::envelope::{self, Kind};
-use crate::wire::{SecurityAnswer, SecurityRequest};
+use crate::wire::{SecurityReply, SecurityRequest};
 
 /// The largest request. Callers without a certificate reach this service.
 pub(super) const REQUEST_BYTES_MAX: usize = 16 << 10;
@@ -79,7 +79,7 @@ impl Issuer {
         request: SecurityRequest,
         access: &Access,
         actor: Option<Actor>,
-    ) -> Result<SecurityAnswer, ServiceError> {
+    ) -> Result<SecurityReply, ServiceError> {
         let trust = match request {
             SecurityRequest::TrustList => self.trust_list(),
             SecurityRequest::Enable { administrator, key } => {
@@ -108,7 +108,7 @@ impl Issuer {
             SecurityRequest::Rotate { current } => self.rotate(current.min(u32::MAX - 1), actor).await?,
             SecurityRequest::Invitation => {
                 let map = self.shared.read(|state| state.map.clone());
-                return Ok(SecurityAnswer::Map(Box::new(map)));
+                return Ok(SecurityReply::Map(Box::new(map)));
             }
             SecurityRequest::Join { node, key } => {
                 let Access::Stranger(token, _) = access.clone() else {
@@ -129,10 +129,10 @@ impl Issuer {
                 let Reply::Node(node) = joined else {
                     return Err(ServiceError::Raft("unexpected reply to a join".to_owned()));
                 };
-                return Ok(SecurityAnswer::Joined(node, Box::new(self.certify_due().await?)));
+                return Ok(SecurityReply::Joined(node, Box::new(self.certify_due().await?)));
             }
         };
-        Ok(SecurityAnswer::TrustList(Box::new(visible(trust, access))))
+        Ok(SecurityReply::TrustList(Box::new(visible(trust, access))))
     }
 }
 
@@ -162,13 +162,13 @@ impl grpc::security_server::Security for ClientService {
                     raft: self.raft.clone(),
                     shared: self.shared.clone(),
                 };
-                let mut answer = match issuer.perform(request, &origin.access, actor).await {
-                    Ok(answer) => answer,
-                    Err(ServiceError::Refused(refusal)) => SecurityAnswer::Refused(refusal),
+                let mut reply = match issuer.perform(request, &origin.access, actor).await {
+                    Ok(reply) => reply,
+                    Err(ServiceError::Refused(refusal)) => SecurityReply::Refused(refusal),
                     Err(error) => return Err(Status::unavailable(error.to_string())),
                 };
-                messages = crate::status::encode_all(answer.message_mut());
-                grpc::propose_reply::Result::Reply(envelope::seal(Kind::PROPOSAL, &answer))
+                messages = crate::status::encode_all(reply.message_mut());
+                grpc::propose_reply::Result::Reply(envelope::seal(Kind::PROPOSAL, &reply))
             }
         };
         Ok(Response::new(grpc::ProposeReply {

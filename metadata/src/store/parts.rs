@@ -74,7 +74,7 @@ pub(super) struct Parts {
 }
 
 impl Parts {
-    /// Opens what is stored in `directory`, and answers the state that it makes: an empty one if there is none to be
+    /// Opens what is stored in `directory`, and returns the state that it makes: an empty one if there is none to be
     /// trusted. `log_end` is the last entry of the log.
     pub(super) fn open(directory: &Path, log_end: Option<LogId>, entries: u64) -> io::Result<(Self, Inner)> {
         let files = Files::open(directory)?;

@@ -351,7 +351,7 @@ fn a_client_finds_the_leader_and_the_refusal_comes_back_typed() {
 }
 
 #[test]
-fn a_killed_leader_is_replaced_and_nothing_answered_is_lost() {
+fn a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost() {
     let mut cluster = Cluster::start(3, 3, Timing::default());
     for round in 0..3 {
         for index in 0..10 {
@@ -373,7 +373,7 @@ fn a_killed_leader_is_replaced_and_nothing_answered_is_lost() {
 }
 
 #[test]
-fn all_members_killed_at_once_come_back_with_everything_answered() {
+fn all_members_killed_at_once_come_back_with_everything_acknowledged() {
     let mut cluster = Cluster::start(3, 3, Timing::default());
     let pool = cluster.pool();
     cluster.propose(drive(NodeId(1), "one"));
@@ -382,17 +382,17 @@ fn all_members_killed_at_once_come_back_with_everything_answered() {
         panic!("no volume");
     };
     for _ in 0..2 {
-        let answered = cluster.map();
+        let acknowledged = cluster.map();
         cluster.members.iter_mut().for_each(Member::kill);
         for index in 0..3 {
             cluster.members[index].start(Timing::default());
         }
         let found = cluster.map();
-        assert_eq!(found.drives, answered.drives);
+        assert_eq!(found.drives, acknowledged.drives);
         assert_eq!(found.volumes[&volume].name, "v");
-        assert!(found.volumes[&volume].epoch >= answered.volumes[&volume].epoch);
-        assert!(found.version >= answered.version);
-        assert_eq!(found.cluster, answered.cluster);
+        assert!(found.volumes[&volume].epoch >= acknowledged.volumes[&volume].epoch);
+        assert!(found.version >= acknowledged.version);
+        assert_eq!(found.cluster, acknowledged.cluster);
         for index in 0..3 {
             cluster.enliven(index);
         }

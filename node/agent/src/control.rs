@@ -166,7 +166,7 @@ pub(super) struct ControlPlane {
     nvme_listener: TcpListener,
     discovery_listener: TcpListener,
     /// Has tasks only while the agent is in no cluster.
-    probe_answers: tokio::task::JoinSet<()>,
+    probe_replies: tokio::task::JoinSet<()>,
     admin: AdminService,
     cluster_keys: std::sync::Arc<ClusterKeys>,
     inspector: Inspector,
@@ -248,7 +248,7 @@ impl ControlPlane {
             control_listeners,
             nvme_listener,
             discovery_listener,
-            probe_answers: tokio::task::JoinSet::new(),
+            probe_replies: tokio::task::JoinSet::new(),
             admin,
             inspector,
             server: None,
@@ -266,8 +266,8 @@ impl ControlPlane {
             }
             None => {
                 control_plane.serve_control(None)?;
-                control_plane.probe_answers =
-                    examiner::answer_probes(&control_plane.config, &control_plane.nvme_listener);
+                control_plane.probe_replies =
+                    examiner::reply_to_probes(&control_plane.config, &control_plane.nvme_listener);
                 tracing::info!(
                     control = %control_plane.config.control_listen,
                     "agent is in no cluster; waiting for `weft init` or `weft join`"
@@ -549,7 +549,7 @@ impl ControlPlane {
     /// leader.
     async fn start_incarnation(&mut self, membership: Membership) -> anyhow::Result<()> {
         self.recovery.finish(&self.data_dir)?;
-        self.probe_answers.shutdown().await;
+        self.probe_replies.shutdown().await;
         if let Some(service) = &membership.service {
             service.set_guide(&membership.client);
         }

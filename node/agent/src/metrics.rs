@@ -110,7 +110,7 @@ pub(crate) fn serve(config: &Config, identity: &Identity) -> anyhow::Result<()> 
     metrics::gauge!(BUILD_INFO, "version" => weft_common::version()).set(1);
     metrics::gauge!(MAX_LEVEL).set(weft_state::Level::MAX.0);
     let scrape = move || async move {
-        // Not on the thread that answers Raft's heartbeats.
+        // Not on the thread that serves Raft's heartbeats.
         let text = tokio::task::spawn_blocking(|| render(recorder)).await;
         text.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
     };

@@ -16,7 +16,7 @@ pub fn notify(state: &str) {
     };
     let sent = address.and_then(|address| {
         let socket = UnixDatagram::unbound()?;
-        // The caller's thread also answers Raft or guests.
+        // The caller's thread also serves Raft or guests.
         socket.set_write_timeout(Some(Duration::from_millis(100)))?;
         socket.send_to_addr(state.as_bytes(), &address)
     });

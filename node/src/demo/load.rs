@@ -211,10 +211,10 @@ impl Load {
             let range = self.range(chunk);
             self.reads_outstanding.set(self.reads_outstanding.get() + 1);
             let start = Instant::now();
-            let answer = self.device.read(range).await;
+            let completion = self.device.read(range).await;
             self.reads_outstanding.set(self.reads_outstanding.get() - 1);
             self.slowest.set(self.slowest.get().max(start.elapsed()));
-            match answer {
+            match completion {
                 Ok(data) if data == self.expected(chunk) => {}
                 Ok(data) => {
                     let expected = self.expected(chunk);
@@ -255,10 +255,10 @@ impl Load {
     async fn write(&self, start: Lba, data: Bytes) -> bool {
         self.writes_outstanding.set(self.writes_outstanding.get() + 1);
         let began = Instant::now();
-        let answer = self.device.write(start, &[data], Durability::Cached).await;
+        let completion = self.device.write(start, &[data], Durability::Cached).await;
         self.writes_outstanding.set(self.writes_outstanding.get() - 1);
         self.slowest.set(self.slowest.get().max(began.elapsed()));
-        match answer {
+        match completion {
             Ok(()) => true,
             Err(error) => {
                 self.io_errors.set(self.io_errors.get() + 1);

@@ -20,7 +20,7 @@ impl Samples {
     /// Scrapes one agent and adds its samples.
     ///
     /// # Errors
-    /// The agent does not answer, or with something else than metrics.
+    /// The agent does not respond, or with something else than metrics.
     pub(crate) async fn scrape(&mut self, address: SocketAddr) -> anyhow::Result<()> {
         let text = tokio::time::timeout(Duration::from_secs(10), get(address))
             .await
@@ -83,11 +83,11 @@ impl Samples {
 
 async fn get(address: SocketAddr) -> anyhow::Result<String> {
     let mut stream = tokio::net::TcpStream::connect(address).await?;
-    // By HTTP/1.0 the answer comes in one piece, and ends with the connection.
+    // By HTTP/1.0 the reply comes in one piece, and ends with the connection.
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await?;
-    let (head, body) = answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    let (head, body) = response
         .split_once("\r\n\r\n")
         .context("the HTTP response has no body")?;
     let status = head.lines().next().unwrap_or_default();

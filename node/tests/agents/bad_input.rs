@@ -65,9 +65,9 @@ fn the_leader_is_found_from_any_one_agent_whether_it_votes_or_not() {
     // Three of them vote.
     let agents = cluster(folder.path(), 4, 256);
     for address in agents.control_addresses() {
-        let answers = |_: &Agents| weft(&["--cluster", &address, "status"]).status.success();
+        let responds = |_: &Agents| weft(&["--cluster", &address, "status"]).status.success();
         agents
-            .wait_until(&format!("{address} names the leader"), answers)
+            .wait_until(&format!("{address} names the leader"), responds)
             .unwrap();
     }
 }
@@ -84,7 +84,7 @@ fn a_configuration_that_is_missing_is_named() {
 }
 
 #[test]
-fn an_agent_that_does_not_answer_is_exit_code_5_and_usage_is_2() {
+fn an_agent_that_does_not_respond_is_exit_code_5_and_usage_is_2() {
     let output = weft(&["init", "--agent", "127.0.0.1:9", "--name", "x"]);
     assert_eq!(output.status.code(), Some(5), "{}", stderr(&output));
     assert!(stderr(&output).contains("127.0.0.1:9"), "{}", stderr(&output));
@@ -341,7 +341,7 @@ fn what_the_cluster_cannot_hold_is_refused_and_it_says_what_would_fit() {
 /// What an operator does first when nothing works.
 #[test]
 #[ignore = ".ci/full slow"]
-fn who_asks_a_cluster_that_cannot_answer_is_told_what_to_start() {
+fn who_asks_a_cluster_that_cannot_respond_is_told_what_to_start() {
     let folder = tempfile::tempdir().unwrap();
     let mut agents = agents(folder.path(), 3, 128);
     let status = |agents: &Agents| {

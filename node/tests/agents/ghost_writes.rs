@@ -66,11 +66,11 @@ impl LostPath {
                         path.write(chunk_start(chunk), &[block], Durability::Cached)
                     })
                     .collect();
-                let answered = poll_fn(|cx| {
-                    let answered = writes.iter_mut().any(|write| Pin::new(write).poll(cx).is_ready());
-                    if answered { Poll::Ready(()) } else { Poll::Pending }
+                let completed = poll_fn(|cx| {
+                    let completed = writes.iter_mut().any(|write| Pin::new(write).poll(cx).is_ready());
+                    if completed { Poll::Ready(()) } else { Poll::Pending }
                 });
-                let sent = tokio::time::timeout(kato * 6 / 10, answered).await;
+                let sent = tokio::time::timeout(kato * 6 / 10, completed).await;
                 assert!(sent.is_err(), "nobody was there to answer");
                 say.send(()).unwrap();
                 told.recv().unwrap();

@@ -46,7 +46,7 @@ fn try_connect(agents: &Agents, node: usize, subnqn: &Nqn, keys: Option<&Keys>) 
     on_host(async { Controller::connect(options).await.map(drop) })
 }
 
-/// Waits until every node answers a Connect as `expected` says.
+/// Waits until every node completes a Connect as `expected` says.
 pub(crate) fn expect_connects(
     agents: &Agents,
     subnqn: &Nqn,

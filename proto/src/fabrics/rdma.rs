@@ -98,7 +98,7 @@ pub fn with_token(private_data: &[u8], token: Option<Token>) -> Vec<u8> {
 pub struct Ticket {
     /// What the host presents.
     pub request: Token,
-    /// What the target answers.
+    /// The reply of the target.
     pub proof: Token,
 }
 

@@ -1,7 +1,7 @@
 //! Commands: what a submission queue entry asks for, typed, and the entry that asks for it.
 //!
 //! [`AdminCommand::parse`] and [`NvmCommand::parse`] are the only places that read command dwords; a value that
-//! they refuse becomes the status to answer with. The functions of [`submit`] are the host's side.
+//! they refuse becomes the status to complete with. The functions of [`submit`] are the host's side.
 
 use super::feature::FeatureId;
 use super::opcode::{AdminOpcode, NvmOpcode};
@@ -136,7 +136,7 @@ impl AdminCommand {
     /// Reads an Admin command.
     ///
     /// # Errors
-    /// The status to answer with.
+    /// The status to complete with.
     pub fn parse(sqe: &Sqe) -> Result<Self, Status> {
         let (cdw10, cdw11) = (sqe.cdw10.get(), sqe.cdw11.get());
         let nsid = sqe.nsid.get();
@@ -311,7 +311,7 @@ impl NvmCommand {
     /// Reads an I/O command.
     ///
     /// # Errors
-    /// The status to answer with.
+    /// The status to complete with.
     pub fn parse(sqe: &Sqe) -> Result<Self, Status> {
         let (cdw10, cdw11, cdw12) = (sqe.cdw10.get(), sqe.cdw11.get(), sqe.cdw12.get());
         let fua = cdw12 & 1 << 30 != 0;

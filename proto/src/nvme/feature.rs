@@ -40,7 +40,7 @@ impl FeatureId {
 /// Bytes of the Host Behavior Support data structure.
 pub const HOST_BEHAVIOR_BYTES: usize = 512;
 
-/// The answer to Number of Queues, and its argument: zero-based counts of submission and completion queues.
+/// The result of Number of Queues, and its argument: zero-based counts of submission and completion queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NumberOfQueues {
     /// I/O submission queues, one-based.

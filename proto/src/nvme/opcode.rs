@@ -1,6 +1,6 @@
 //! Opcodes of the Admin and the NVM command sets.
 //!
-//! Newtypes and not enums: the byte comes from a host, and an unknown value is answered, not refused to parse.
+//! Newtypes and not enums: the byte comes from a host, and an unknown value gets a status, and is not refused to parse.
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 

@@ -253,7 +253,7 @@ pub const TERM_REQ_DATA_MAX: u32 = 128;
 pub struct DataPduHeader {
     /// Command Capsule CID (CCCID): the command whose data this is.
     pub cccid: U16,
-    /// Transfer Tag (TTAG) of the R2T that H2CData answers; reserved in C2HData.
+    /// Transfer Tag (TTAG) of the R2T that H2CData replies to; reserved in C2HData.
     pub ttag: U16,
     /// Data Offset (DATAO) in bytes from the start of the command's data.
     pub datao: U32,

@@ -40,7 +40,7 @@ pub unsafe fn copy_cold(from: *const u8, to: *mut u8, bytes: usize) {
         let next = at + piece;
         fetch(from, next, bytes);
         fetch(to, next, bytes);
-        // SAFETY: at + piece <= bytes, for which the caller answers.
+        // SAFETY: at + piece <= bytes, which the caller guarantees.
         unsafe { std::ptr::copy_nonoverlapping(from.add(at), to.add(at), piece) };
         at = next;
     }

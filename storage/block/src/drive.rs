@@ -63,7 +63,7 @@ pub use sysfs::Stated;
 pub use within::open_directory_within;
 
 use crate::metrics::{DriveMetrics, Op};
-use crate::reply::Answer;
+use crate::reply::Receiver;
 use crate::zoned::ZonedState;
 use crate::{BlockDevice, BlockError, Device, DeviceInfo, Durability, Io};
 use error::{Asked, is_unsupported};
@@ -358,16 +358,16 @@ impl Inner {
         start.0 * u64::from(self.shared.info().block_bytes)
     }
 
-    fn submit(&self, offset: u64, action: Action, asked: Asked, op: Op, bytes: u64) -> Answer<Outcome> {
+    fn submit(&self, offset: u64, action: Action, asked: Asked, op: Op, bytes: u64) -> Receiver<Outcome> {
         let operation = Operation::new(self.file.clone(), offset, action);
         self.port.start(operation, asked, op, bytes)
     }
 
-    fn submit_sync(&self) -> Answer<Outcome> {
+    fn submit_sync(&self) -> Receiver<Outcome> {
         self.submit(0, Action::Sync, Asked::Flush, Op::Flush, 0)
     }
 
-    fn submit_write(&self, offset: u64, data: &[Bytes], durability: Durability) -> Answer<Outcome> {
+    fn submit_write(&self, offset: u64, data: &[Bytes], durability: Durability) -> Receiver<Outcome> {
         let bytes = data.iter().map(|segment| segment.len() as u64).sum();
         let durable = durability == Durability::Durable;
         let pieces = align_pieces(data, if self.shared.direct { PAGE_BYTES } else { 1 });
@@ -397,7 +397,7 @@ impl Inner {
         let means = if deallocate { vec![punch, zero] } else { vec![zero] };
         for action in means {
             let asked = self.submit(offset, action, Asked::Discard, Op::WriteZeroes, bytes);
-            match answered(asked).await {
+            match completed(asked).await {
                 Err(error) if is_unsupported(&error) => {}
                 other => return other,
             }
@@ -408,7 +408,7 @@ impl Inner {
         while at < end {
             let len = (end - at).min(ZERO_WRITE_BYTES as u64);
             let part = &[zeroes.slice(..len as usize)];
-            answered(self.submit_write(at, part, Durability::Cached)).await?;
+            completed(self.submit_write(at, part, Durability::Cached)).await?;
             at += len;
         }
         Ok(())
@@ -449,8 +449,8 @@ async fn watch_presence(drive: Weak<Inner>, interval: Duration) {
 }
 
 /// Awaits an operation that returns no data.
-async fn answered(answer: Answer<Outcome>) -> Result<(), BlockError> {
-    answer.await.map(drop)
+async fn completed(completion: Receiver<Outcome>) -> Result<(), BlockError> {
+    completion.await.map(drop)
 }
 
 impl BlockDevice for Drive {
@@ -470,10 +470,10 @@ impl BlockDevice for Drive {
             done: 0,
         };
         let asked = Asked::Read { start: range.start };
-        let answer = self
+        let completion = self
             .0
             .submit(self.0.offset(range.start), action, asked, Op::Read, len as u64);
-        Io::running(answer)
+        Io::running(completion)
     }
 
     fn write(&self, start: Lba, data: &[Bytes], durability: Durability) -> Io<()> {
@@ -487,7 +487,7 @@ impl BlockDevice for Drive {
             Ok(_) => {}
             Err(error) => return Io::ready(Err(error)),
         }
-        Io::running(answered(self.0.submit_write(
+        Io::running(completed(self.0.submit_write(
             self.0.offset(start),
             data,
             durability,
@@ -509,7 +509,7 @@ impl BlockDevice for Drive {
             drive.zero(offset, bytes, deallocate).await?;
             match durability {
                 Durability::Cached => Ok(()),
-                Durability::Durable => answered(drive.submit_sync()).await,
+                Durability::Durable => completed(drive.submit_sync()).await,
             }
         });
         Io::running(async move { steps.await.unwrap_or(Err(BlockError::Unknown)) })
@@ -535,15 +535,15 @@ impl BlockDevice for Drive {
                     DriveKind::BlockDevice => Action::Discard { bytes },
                 };
                 let offset = self.0.offset(range.start);
-                answered(
+                completed(
                     self.0
                         .submit(offset, action, Asked::Discard, Op::Deallocate, bytes),
                 )
             })
             .collect();
         Io::running(async move {
-            for answer in join_all(started).await {
-                match answer {
+            for completion in join_all(started).await {
+                match completion {
                     // Deallocate is a hint, so it succeeds even if the device does not support it.
                     Err(error) if is_unsupported(&error) => {}
                     other => other?,
@@ -555,7 +555,7 @@ impl BlockDevice for Drive {
 
     fn flush(&self) -> Io<()> {
         match self.0.port.check() {
-            Ok(()) => Io::running(answered(self.0.submit_sync())),
+            Ok(()) => Io::running(completed(self.0.submit_sync())),
             Err(error) => Io::ready(Err(error)),
         }
     }

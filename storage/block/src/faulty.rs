@@ -4,17 +4,17 @@
 //! goes wrong. Faults are kept in the order they were set; an operation meets the first that matches and has
 //! uses left. What no fault matches passes through unchanged.
 //!
-//! | fault | the operation | its answer |
+//! | fault | the operation | its completion |
 //! |---|---|---|
 //! | [`Fault::Fail`] | not done | the error |
 //! | [`Fault::Forget`] | not done: a lost write | success |
-//! | [`Fault::AnswerUnknown`] | done | [`BlockError::Unknown`] |
+//! | [`Fault::OutcomeUnknown`] | done | [`BlockError::Unknown`] |
 //! | [`Fault::Misdirect`] | done, elsewhere | success |
-//! | [`Fault::FlipBit`] | done; a bit of a read's answer, or of a write's data, is wrong | success |
+//! | [`Fault::FlipBit`] | done; a bit of a read's data, or of a write's data, is wrong | success |
 //! | [`Fault::Hold`] | done when released: it is in execution until then | as the device says |
 //! | [`Fault::Delay`] | done later | as the device says |
 //!
-//! [`Faults::kill`] makes everything answer [`BlockError::Gone`], operations held included.
+//! [`Faults::kill`] makes everything return [`BlockError::Gone`], operations held included.
 //!
 //! ```
 //! use weft_block::faulty::{Fault, Faulty, Ops};
@@ -79,16 +79,16 @@ impl std::ops::BitOr for Ops {
 /// What goes wrong. See the module's table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Done, but the answer is [`BlockError::Unknown`].
-    AnswerUnknown,
+    /// Done, but the completion is [`BlockError::Unknown`].
+    OutcomeUnknown,
     /// Done after this time on tokio's clock.
     Delay(Duration),
-    /// Not done, and answered with this error.
+    /// Not done, and completed with this error.
     Fail(BlockError),
     /// This bit, counted from the first bit of the first byte, of the data that passes is inverted. Beyond the
     /// data, and for operations without any, nothing happens.
     FlipBit(u64),
-    /// Not done, and answered with success. A read forgets to be filled: zeroes.
+    /// Not done, and completed with success. A read forgets to be filled: zeroes.
     Forget,
     /// Held until [`Faults::release`].
     Hold,
@@ -156,7 +156,7 @@ impl Faults {
     }
 
     /// Starts every operation that is held, oldest first. Also those whose future was dropped: abandoning an
-    /// answer never abandons the I/O.
+    /// completion never abandons the I/O.
     pub fn release(&self) {
         // One at a time: starting one may hold another.
         for _ in 0..self.held() {
@@ -167,7 +167,7 @@ impl Faults {
         }
     }
 
-    /// From now on everything answers [`BlockError::Gone`], what is held included.
+    /// From now on everything returns [`BlockError::Gone`], what is held included.
     pub fn kill(&self) {
         self.0.dead.set(true);
         self.release();
@@ -229,7 +229,7 @@ impl Faulty {
     }
 
     /// Runs an operation past the faults. `operation` begins it on the device, with its data or place bent by the fault
-    /// that it is given, and `forgotten` is the answer of one that was never begun.
+    /// that it is given, and `forgotten` is the completion of one that was never begun.
     fn run<T: 'static>(
         &self,
         op: Ops,
@@ -244,7 +244,7 @@ impl Faulty {
             None => operation(&device, None),
             Some(Fault::Fail(error)) => Io::ready(Err(error)),
             Some(Fault::Forget) => Io::ready(Ok(forgotten())),
-            Some(Fault::AnswerUnknown) => {
+            Some(Fault::OutcomeUnknown) => {
                 let done = operation(&device, None);
                 Io::running(async move {
                     let _ = done.await;
@@ -465,7 +465,7 @@ mod tests {
         let (drive, faults) = drive();
         faults.next(Ops::WRITE, 1, Fault::Forget);
         faults.next(Ops::WRITE, 1, Fault::Misdirect(7));
-        faults.next(Ops::WRITE, 1, Fault::AnswerUnknown);
+        faults.next(Ops::WRITE, 1, Fault::OutcomeUnknown);
         assert_eq!(drive.write(Lba(0), &block(1), Durability::Durable).await, Ok(()));
         assert_eq!(first_byte(&drive, 0).await, 0);
         assert_eq!(drive.write(Lba(1), &block(2), Durability::Durable).await, Ok(()));
@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_dead_drive_answers_gone_also_to_what_it_held() {
+    async fn a_dead_drive_returns_gone_also_to_what_it_held() {
         let (drive, faults) = drive();
         faults.next(Ops::WRITE, 1, Fault::Hold);
         let held = drive.write(Lba(0), &block(1), Durability::Durable);

@@ -1,4 +1,4 @@
-//! The answer of one operation.
+//! The completion of one operation.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -10,7 +10,7 @@ use crate::BlockError;
 
 /// The future of one operation; see the contract of the crate, point 3.
 ///
-/// What is done when it is asked for is an answer without a future, and whoever passes it on can see that with
+/// What is done when it is asked for is a completion without a future, and whoever passes it on can see that with
 /// [`Io::take_ready`] and need not wait for it: on a device in memory that is every operation.
 #[must_use = "an operation happens without it, but its answer is lost"]
 pub struct Io<T>(State<T>);
@@ -29,18 +29,18 @@ impl<T> Io<T> {
         Self(State::Ready(Some(result)))
     }
 
-    /// An operation whose answer `future` brings. It has been started: polling only waits for it.
+    /// An operation whose completion `future` brings. It has been started: polling only waits for it.
     pub fn running(future: impl Future<Output = Result<T, BlockError>> + 'static) -> Self {
         Self(State::Running(PooledFuture::new(future)))
     }
 
-    /// Whether the operation was over when it was asked for, and its answer was not taken.
+    /// Whether the operation was over when it was asked for, and its completion was not taken.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         matches!(self.0, State::Ready(Some(_)))
     }
 
-    /// The answer, if the operation was over when it was asked for.
+    /// The completion, if the operation was over when it was asked for.
     ///
     /// # Errors
     /// Itself, if it has to be waited for.

@@ -9,7 +9,7 @@
 //! two yields in quick succession return late, the processor is contended, and the thread stops polling for a while. Waiting
 //! for a time slice takes longer than a wake-up, and polling also delays the threads whose replies this thread waits for.
 //!
-//! Code that receives something on a data thread calls [`note_activity`] or [`note_answer`]. These calls start polling only
+//! Code that receives something on a data thread calls [`note_activity`] or [`note_reply`]. These calls start polling only
 //! if the thread's owner runs [`keep_awake`] on the thread. If all arrivals come from one [`Source`], that source can detect
 //! this and poll its socket directly, which finds an arrival sooner than the event queue does.
 
@@ -78,7 +78,7 @@ thread_local! {
 /// Records an unsolicited arrival on this thread, such as a command, without naming a source.
 pub fn note_activity() {
     note_source(0);
-    note_answer();
+    note_reply();
 }
 
 fn note_source(source: u64) {
@@ -94,7 +94,7 @@ fn note_source(source: u64) {
 }
 
 /// Records the arrival of a reply that this thread was waiting for. A reply does not count as another source.
-pub fn note_answer() {
+pub fn note_reply() {
     ACTIVITY.with(|activity| {
         activity.arrivals.update(|count| count.wrapping_add(1));
         if !activity.fresh.replace(true)
@@ -152,7 +152,7 @@ impl Source {
     /// Records an arrival from this source.
     pub fn note_activity(&self) {
         note_source(self.0);
-        note_answer();
+        note_reply();
     }
 
     /// Whether this thread is polling, and all its recent requests came from this source.
@@ -330,7 +330,7 @@ mod tests {
         (0..=ALONE).for_each(|_| note_activity());
         assert!(!serves_one(), "these may be anybody's");
         comes();
-        note_answer();
+        note_reply();
         assert!(one.is_alone());
         ACTIVITY.with(|activity| activity.polling.set(false));
         assert!(!one.is_alone(), "this thread sleeps");

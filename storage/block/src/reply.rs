@@ -76,13 +76,13 @@ impl<T> Oneshot<T> {
 pub struct Reply<T: 'static>(Shared<Oneshot<T>>);
 
 /// The receiving end. Dropping it discards the outcome, and does not cancel the operation.
-pub struct Answer<T: 'static>(Shared<Oneshot<T>>);
+pub struct Receiver<T: 'static>(Shared<Oneshot<T>>);
 
-/// Returns both ends. `unanswered` is the outcome if the [`Reply`] is dropped, as it is with its runtime.
+/// Returns both ends. `if_dropped` is the outcome if the [`Reply`] is dropped, as it is with its runtime.
 #[inline]
-pub fn channel<T>(unanswered: T) -> (Reply<T>, Answer<T>) {
-    let state = Shared::new(Oneshot::with(Some(unanswered)));
-    (Reply(state.clone()), Answer(state))
+pub fn channel<T>(if_dropped: T) -> (Reply<T>, Receiver<T>) {
+    let state = Shared::new(Oneshot::with(Some(if_dropped)));
+    (Reply(state.clone()), Receiver(state))
 }
 
 impl<T> Reply<T> {
@@ -99,7 +99,7 @@ impl<T> Drop for Reply<T> {
     }
 }
 
-impl<T> Future for Answer<T> {
+impl<T> Future for Receiver<T> {
     type Output = T;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
@@ -116,10 +116,10 @@ mod tests {
     #[tokio::test(flavor = "local")]
     async fn the_last_who_waited_is_woken_with_the_outcome_or_with_its_absence() {
         for outcome in [Some(7), None] {
-            let (reply, mut answer) = channel(0);
-            assert_eq!((&mut answer).now_or_never(), None);
+            let (reply, mut receiver) = channel(0);
+            assert_eq!((&mut receiver).now_or_never(), None);
             tokio::task::spawn_local(async move { outcome.map(|outcome| reply.complete(outcome)) });
-            assert_eq!(answer.await, outcome.unwrap_or(0));
+            assert_eq!(receiver.await, outcome.unwrap_or(0));
         }
     }
 

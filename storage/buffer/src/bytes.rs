@@ -77,7 +77,7 @@ impl Bytes {
         part
     }
 
-    /// Takes the first `len` bytes away, and answers them.
+    /// Takes the first `len` bytes away, and returns them.
     ///
     /// # Panics
     /// If there are fewer.

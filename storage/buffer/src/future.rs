@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_answers_what_its_future_does_and_drops_what_that_holds() {
+    fn it_returns_what_its_future_does_and_drops_what_that_holds() {
         let context = &mut Context::from_waker(Waker::noop());
         assert_eq!(
             Pin::new(&mut PooledFuture::new(ready(7))).poll(context),

@@ -1,7 +1,7 @@
 //! 512-byte logical blocks on a device of 4 KiB blocks: some firmware boots from nothing else.
 //!
 //! A write that covers part of a block reads it, merges, and writes it whole. Order per block: of two writes that
-//! touch the same block, at least one of them in part, the later one starts when the earlier one has been answered; so
+//! touch the same block, at least one of them in part, the later one starts when the earlier one has been completed; so
 //! a merge never brings back bytes that another write has replaced. Writes of whole blocks do not wait for
 //! each other, and reads wait for nobody.
 
@@ -80,7 +80,7 @@ impl SubBlock {
         let inner = Rc::clone(&self.0);
         let claim = inner.claim(range);
         if !claim.merges && inner.is_first(claim) {
-            // Nothing to wait for: the device's own write is the answer.
+            // Nothing to wait for: the device's own write is the completion.
             let io = inner.write_whole(inner.cover(range), change, durability);
             let guard = Release(Rc::clone(&inner), claim.id);
             return inner.detached(async move {
@@ -112,7 +112,7 @@ impl Drop for Release {
 }
 
 impl Inner {
-    /// Runs `work` whatever becomes of the answer's future.
+    /// Runs `work` whatever becomes of the completion's future.
     fn detached(&self, work: impl Future<Output = Result<(), BlockError>> + 'static) -> Io<()> {
         detached(&*self.env, work)
     }

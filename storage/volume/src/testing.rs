@@ -7,13 +7,13 @@
 //!
 //! What it does not simulate: NVMe, Raft, a network. Those have tests of their own.
 
-pub mod answer;
 pub mod checker;
 pub mod cluster;
 pub mod directory;
 pub mod drive;
 pub mod history;
 pub mod lease;
+pub mod lossy;
 pub mod metadata;
 pub mod monitor;
 pub mod recorder;

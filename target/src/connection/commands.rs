@@ -15,7 +15,7 @@ use weft_proto::nvme::status::Status;
 use super::{Connection, Done, Held, Queue, Task, Transport};
 use crate::accept::{AssociationHandle, ConnectNames};
 use crate::connect::{self, Connected};
-use crate::controller::{AdminAnswer, IoRequest};
+use crate::controller::{AdminOutcome, IoRequest};
 use crate::io::{self as nvm, Finished};
 use crate::metrics::{self, Op};
 use crate::proof::Proof;
@@ -61,21 +61,21 @@ impl<X: Transport> Connection<X> {
                 controller, qid: 0, ..
             }) => {
                 metrics::command_started();
-                let answer = controller.handle_admin(&request);
-                match answer {
-                    AdminAnswer::Now(completion) => self.complete_admin(completion, request.arrived),
+                let outcome = controller.handle_admin(&request);
+                match outcome {
+                    AdminOutcome::Now(completion) => self.complete_admin(completion, request.arrived),
                     // It may wait for ever: not a command in flight for those who look at the gauge.
-                    AdminAnswer::Parked => {
+                    AdminOutcome::Parked => {
                         metrics::command_dropped();
                         self.qpair.handle_parked(request.cid());
                     }
-                    AdminAnswer::Later(completion) => {
+                    AdminOutcome::Later(completion) => {
                         let arrived = request.arrived;
                         self.running.push(Task::Other(Box::pin(async move {
                             let completion = completion.await;
                             let success = completion.status.is_success();
                             metrics::command_completed(Op::Admin, success, 0, arrived.elapsed());
-                            Done::Command(completion.into(), Held::Answer(0))
+                            Done::Command(completion.into(), Held::Reply(0))
                         })));
                     }
                 }
@@ -98,9 +98,9 @@ impl<X: Transport> Connection<X> {
             }
             Some(_) => {
                 let received: usize = request.data.iter().map(Bytes::len).sum();
-                // A Gather Read has data in both directions, and holds only the answer.
+                // A Gather Read has data in both directions, and holds only the returned data.
                 let held = if received == 0 || request.sqe.opcode == gather::OPCODE.0 {
-                    Held::Answer(request.answer_bytes_max)
+                    Held::Reply(request.reply_bytes_max)
                 } else {
                     Held::Data(received as u32)
                 };
@@ -114,7 +114,7 @@ impl<X: Transport> Connection<X> {
                                 self.data_bytes += bytes as usize;
                                 self.qpair.hold(bytes);
                             }
-                            Held::Answer(bytes) => self.answer_bytes += bytes as usize,
+                            Held::Reply(bytes) => self.reply_bytes += bytes as usize,
                         }
                         self.running.push(Task::Command(command, held));
                     }
@@ -168,7 +168,7 @@ impl<X: Transport> Connection<X> {
                             self.data_bytes -= bytes as usize;
                             self.qpair.release(bytes);
                         }
-                        Held::Answer(bytes) => self.answer_bytes -= bytes as usize,
+                        Held::Reply(bytes) => self.reply_bytes -= bytes as usize,
                     }
                     self.finish_command(finished);
                 }

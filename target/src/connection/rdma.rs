@@ -57,7 +57,7 @@ pub(crate) struct Rdma {
 }
 
 impl Rdma {
-    /// Answers a connection request, for queues of at most `entries_max` entries.
+    /// Replies to a connection request, for queues of at most `entries_max` entries.
     pub(crate) fn accept(
         mut incoming: Incoming,
         entries_max: u16,

@@ -34,7 +34,7 @@ pub(super) struct Events {
 }
 
 impl Events {
-    /// Notes an event; answers whether there is a completion to send.
+    /// Notes an event; returns whether there is a completion to send.
     pub(super) fn raise(&mut self, event: AsyncEvent) -> bool {
         if !self.wants(event) || self.reported.contains(&event) {
             return false;
@@ -120,7 +120,7 @@ impl Events {
             .push_back((self.notification_count, nsid, kind));
     }
 
-    /// The oldest reservation notification, which reading removes. Answers whether more follow.
+    /// The oldest reservation notification, which reading removes. Returns whether more follow.
     pub(super) fn reservation_notification(&mut self, retain: bool) -> (ReservationNotification, bool) {
         let mut page = ReservationNotification::empty();
         let Some(&(count, nsid, kind)) = self.notifications.front() else {

@@ -9,11 +9,11 @@ use weft_proto::nvme::log::ReservationNotificationType;
 use weft_proto::nvme::status::Status;
 
 use super::event::NotificationMasks;
-use super::{AdminAnswer, Controller, IoRequest, KEEP_ALIVE_GRANULARITY_100MS, Transport, with_data};
+use super::{AdminOutcome, Controller, IoRequest, KEEP_ALIVE_GRANULARITY_100MS, Transport, with_data};
 use crate::health::WARNING_KELVIN;
 use crate::request::Completion;
 
-/// Select: supported capabilities; bit 2 of the answer says changeable.
+/// Select: supported capabilities; bit 2 of the result says changeable.
 const SEL_CAPABILITIES: u8 = 3;
 
 /// Threshold Type Select (THSEL) of Temperature Threshold. 0 is the upper threshold.
@@ -72,8 +72,8 @@ impl Controller {
         save: bool,
         nsid: u32,
         value: u32,
-    ) -> AdminAnswer {
-        let done = |status| AdminAnswer::Now(request.complete(status));
+    ) -> AdminOutcome {
+        let done = |status| AdminOutcome::Now(request.complete(status));
         if save {
             return done(Status::FEATURE_NOT_SAVEABLE.dnr());
         }
@@ -93,7 +93,7 @@ impl Controller {
                     submission: count,
                     completion: count,
                 };
-                AdminAnswer::Now(
+                AdminOutcome::Now(
                     request
                         .complete(Status::SUCCESS)
                         .with_result(granted.to_dword().into()),
@@ -152,12 +152,12 @@ impl Controller {
         }
     }
 
-    fn set_reservation_persistence(&self, request: &IoRequest, nsid: u32, ptpl: bool) -> AdminAnswer {
+    fn set_reservation_persistence(&self, request: &IoRequest, nsid: u32, ptpl: bool) -> AdminOutcome {
         let Some(open) = self.namespace(nsid) else {
-            return AdminAnswer::Now(request.complete(Status::INVALID_NAMESPACE.dnr()));
+            return AdminOutcome::Now(request.complete(Status::INVALID_NAMESPACE.dnr()));
         };
         let Some((reserved, _)) = open.reserved() else {
-            return AdminAnswer::Now(request.complete(match (open.is_shared_volume(), ptpl) {
+            return AdminOutcome::Now(request.complete(match (open.is_shared_volume(), ptpl) {
                 (true, true) => Status::SUCCESS,
                 (true, false) => Status::FEATURE_NOT_CHANGEABLE.dnr(),
                 (false, _) => Status::INVALID_FIELD.dnr(),
@@ -165,7 +165,7 @@ impl Controller {
         };
         let reserved = reserved.clone();
         let completion = request.complete(Status::SUCCESS);
-        AdminAnswer::Later(Box::pin(async move {
+        AdminOutcome::Later(Box::pin(async move {
             match reserved.set_ptpl(ptpl).await {
                 Ok(()) => completion,
                 Err(error) => Completion {

@@ -173,7 +173,7 @@ impl Controller {
             }
             Transport::Memory { doorbell_buffer } => {
                 // Linux then keeps commands above the controller while it resets it, and sends them again. Otherwise it takes
-                // the drive away if they are not answered during a reset, as when a volume stands still.
+                // the drive away if they are not completed during a reset, as when a volume stands still.
                 data.cmic = cmic::MULTI_CONTROLLER;
                 data.vid = PCI_VENDOR.into();
                 data.ssvid = PCI_VENDOR.into();

@@ -98,7 +98,7 @@ pub(super) async fn reservation(
     access: CommandDevice<'_>,
     command: ReservationCommand,
     data: &[u8],
-    answer_bytes_max: u32,
+    reply_bytes_max: u32,
 ) -> Outcome {
     let drive = access.open.reserved();
     if drive.is_none() && !access.open.is_shared_volume() {
@@ -137,7 +137,7 @@ pub(super) async fn reservation(
         ReservationCommand::Report { extended: false, .. } => {
             return Err(Status::HOSTID_INCONSISTENT_FORMAT.dnr());
         }
-        ReservationCommand::Report { bytes, .. } if bytes > answer_bytes_max.into() => {
+        ReservationCommand::Report { bytes, .. } if bytes > reply_bytes_max.into() => {
             return Err(Status::INVALID_SGL_LENGTH.dnr());
         }
         ReservationCommand::Report { bytes, .. } => return report(access, bytes as usize).await,

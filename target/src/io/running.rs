@@ -1,4 +1,4 @@
-//! Requests that their devices have not answered yet.
+//! Requests that their devices have not completed yet.
 //!
 //! A read or a write is a future of a known type, which whoever keeps many of them has a place for.
 

@@ -401,7 +401,7 @@ impl<T, W: Wire> Commands<T, W> {
             return self.refuse(cid, Status::INVALID_FIELD.dnr());
         }
         let mut asked_for = None;
-        let (data, answer_bytes_max) = match direction(sqe) {
+        let (data, reply_bytes_max) = match direction(sqe) {
             Transfer::None => (Pieces::new(), 0),
             Transfer::ToHost if sqe.opcode == gather::OPCODE.0 => {
                 let Some(list) = capsule.data else {
@@ -427,12 +427,12 @@ impl<T, W: Wire> Commands<T, W> {
         };
         // Each arm creates the request in place, because moving a request that was just written stalls the processor.
         match (asked_for, fuse) {
-            (None, Fuse::Normal) => Some(Request::new(sqe, data, answer_bytes_max, admitted, now)),
+            (None, Fuse::Normal) => Some(Request::new(sqe, data, reply_bytes_max, admitted, now)),
             (None, Fuse::First | Fuse::Second) => {
-                self.accept_half(Request::new(sqe, data, answer_bytes_max, admitted, now))
+                self.accept_half(Request::new(sqe, data, reply_bytes_max, admitted, now))
             }
             (Some(length), _) => {
-                self.receive(Request::new(sqe, data, answer_bytes_max, admitted, now), length);
+                self.receive(Request::new(sqe, data, reply_bytes_max, admitted, now), length);
                 None
             }
         }

@@ -75,7 +75,7 @@ impl RdmaWire {
         }
     }
 
-    /// Whether the command has not been answered.
+    /// Whether the command has not been completed.
     pub(crate) fn is_in_flight(&self, command: CommandId) -> bool {
         self.keyed
             .get(&command.cid)
@@ -99,7 +99,7 @@ impl RdmaWire {
 
     fn stage_read(&mut self, queue: &mut TargetQueue) -> Option<()> {
         let &(command, mut window) = self.reads.front()?;
-        // The host takes its memory back once a command is answered.
+        // The host takes its memory back once a command is completed.
         if self.is_in_flight(command) {
             let bytes = window.bytes.min(queue.shape().ring_bytes / RING_SHARES);
             let local = queue.begin_transfer(bytes, Some(command))?;

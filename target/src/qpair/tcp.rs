@@ -21,7 +21,7 @@ use crate::same_kernel;
 /// What a connection has negotiated, and the PDUs that it has to write.
 #[derive(Debug)]
 pub(crate) struct TcpWire {
-    /// Whether the ICReq has been answered.
+    /// Whether the ICResp has been sent.
     is_initialized: bool,
     /// Whether the host is told to send one page in each PDU ([`same_kernel`]).
     wants_single_pages: bool,

@@ -150,7 +150,7 @@ fn a_command_before_connect_ends_the_connection() {
 }
 
 #[test]
-fn nothing_may_come_until_the_connect_is_answered() {
+fn nothing_may_come_until_the_connect_completes() {
     let now = Instant::now();
     let mut queue = QueuePair::new(now);
     give(&mut queue, ic_req(0), now);
@@ -171,7 +171,7 @@ fn a_connect_that_failed_may_be_tried_again() {
         queue.handle_completion(request.complete(Status::CONNECT_CONTROLLER_BUSY));
         assert!(!queue.is_closing());
     }
-    // Too little data is answered here.
+    // Too little data is refused here.
     give(&mut queue, capsule(connect_sqe(0), &[0; 512]), now);
     assert!(!queue.is_closing());
 }
@@ -287,11 +287,11 @@ fn without_flow_control_a_read_needs_no_response() {
         let read = with_cid(read.with_data(SglDescriptor::transport(4096)), 3);
         let request = queue.handle_pdu(capsule(read, &[]), now, |_| ());
         let request = request.expect("the read");
-        assert_eq!(request.answer_bytes_max, 4096);
-        let answer = request
+        assert_eq!(request.reply_bytes_max, 4096);
+        let completion = request
             .complete(Status::SUCCESS)
             .with_data(vec![Bytes::from(vec![1; 4096])]);
-        queue.handle_completion(answer);
+        queue.handle_completion(completion);
         let pdus = written(&mut queue);
         let success = pdus[0].1.contains(PduFlags::SUCCESS);
         assert_eq!(success, expected.len() == 1);
@@ -303,7 +303,7 @@ fn without_flow_control_a_read_needs_no_response() {
 }
 
 #[test]
-fn nothing_is_answered_after_the_end() {
+fn nothing_completes_after_the_end() {
     let (mut queue, now) = ready(0);
     let request = queue.handle_pdu(capsule(with_cid(submit::flush(1), 1), &[]), now, |_| ());
     let request = request.expect("the flush");

@@ -9,7 +9,7 @@ use futures_util::future::LocalBoxFuture;
 use tokio::time::Sleep;
 use weft_block::polling::{SPAN_DEFAULT, is_polling, note_activity};
 
-use super::dispatch::Answer;
+use super::dispatch::Response;
 use super::function::Function;
 use super::message::{self, HEADER_BYTES, Header, Request};
 use crate::controller::Controller;
@@ -171,7 +171,7 @@ impl Connection {
         }
         if !header.no_reply {
             let (outcome, file) = match outcome {
-                Ok(Answer { body, file }) => (Ok(body), file),
+                Ok(Response { body, file }) => (Ok(body), file),
                 Err(errno) => (Err(errno), None),
             };
             self.socket.replies.push(

@@ -12,14 +12,14 @@ use super::pci::CONFIG_BYTES;
 use super::registers::{BAR0_BYTES, DOORBELLS_AT, DOORBELLS_BYTES};
 
 /// What a client gets.
-pub(super) struct Answer {
+pub(super) struct Response {
     /// Of the reply.
     pub(super) body: List<u8>,
     /// What goes with it.
     pub(super) file: Option<OwnedFd>,
 }
 
-impl From<List<u8>> for Answer {
+impl From<List<u8>> for Response {
     fn from(body: List<u8>) -> Self {
         Self { body, file: None }
     }
@@ -32,17 +32,17 @@ impl Function {
         request: Request<'_>,
         files: Vec<OwnedFd>,
         now: Instant,
-    ) -> Result<Answer, Errno> {
+    ) -> Result<Response, Errno> {
         match request {
             Request::RegionInfo {
                 index: REGION_BAR0,
                 argsz,
             } => self.bar_info(argsz),
-            request => self.handle_plain(request, files, now).map(Answer::from),
+            request => self.handle_plain(request, files, now).map(Response::from),
         }
     }
 
-    fn bar_info(&self, argsz: u32) -> Result<Answer, Errno> {
+    fn bar_info(&self, argsz: u32) -> Result<Response, Errno> {
         let Some(file) = self.doorbell_file() else {
             return Ok(message::region_info_reply(REGION_BAR0, BAR0_BYTES).into());
         };
@@ -51,10 +51,10 @@ impl Function {
         // A client that has to ask again would get it twice.
         let is_whole = argsz >= message::MAPPED_REGION_INFO_BYTES;
         let file = if is_whole { Some(file?) } else { None };
-        Ok(Answer { body, file })
+        Ok(Response { body, file })
     }
 
-    /// Whatever is answered without a file.
+    /// A response without a file.
     fn handle_plain(
         &mut self,
         request: Request<'_>,

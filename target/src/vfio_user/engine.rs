@@ -322,7 +322,7 @@ impl Engine {
             let segments = Segments::resolve(&sqe, bytes, memory)?;
             match direction(&sqe) {
                 Transfer::FromHost if bytes > 0 => request.data.push(segments.read(memory)?),
-                Transfer::ToHost => request.answer_bytes_max = bytes,
+                Transfer::ToHost => request.reply_bytes_max = bytes,
                 Transfer::FromHost | Transfer::None => {}
             }
             Ok(segments)
@@ -541,11 +541,11 @@ impl Engine {
     ) {
         let op = if sqid == 0 { Op::Admin } else { Op::Other };
         metrics::command_completed(op, status.is_success(), 0, request.arrived.elapsed());
-        self.answer(sqid, request.complete(status), Segments::default(), memory, now);
+        self.complete(sqid, request.complete(status), Segments::default(), memory, now);
     }
 
     /// Posts the completion of a command that never reached a device.
-    fn answer(
+    fn complete(
         &mut self,
         sqid: u16,
         completion: Completion,
@@ -604,7 +604,7 @@ impl Engine {
                 break;
             };
             self.reserve(0);
-            self.answer(0, completion, Segments::default(), memory, now);
+            self.complete(0, completion, Segments::default(), memory, now);
             progress = true;
         }
         progress

@@ -3,7 +3,7 @@
 //! Whoever owns the connection calls [`Function::poll`] until it has nothing more to do. Nothing here waits and nothing
 //! knows the socket.
 //!
-//! A reset ends a life. Commands of a former life stay in execution until the device has done them, their answers are
+//! A reset ends a life. Commands of a former life stay in execution until the device has done them, their completions are
 //! dropped, and the controller gets ready again only when none is left: otherwise an old write could land on top of a
 //! new one. The same goes for what a former connection to a drive left behind; a volume orders its commands itself.
 
@@ -105,7 +105,7 @@ impl Function {
         }
     }
 
-    /// Does what there is to do; answers whether there was something.
+    /// Does what there is to do; returns whether there was something.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, now: Instant) -> bool {
         let _batch = Batch::begin(now);
         let memory = self.may_access_memory().then_some(&self.memory);
@@ -114,7 +114,7 @@ impl Function {
         if self.enabling {
             progress |= self.poll_enable(cx);
         }
-        // Answers that wait for memory are not waited for: it may never come back.
+        // Completions that wait for memory are not waited for: it may never come back.
         let is_done = self.engine.is_idle() || is_cut_off && self.engine.running() == 0;
         if self.registers.cc.shutdown() == ShutdownNotification::Requested
             && !self.controller.status().shutdown_complete()
@@ -148,7 +148,7 @@ impl Function {
         status.ready() && !status.fatal() && self.config.is_bus_master()
     }
 
-    /// Looks at doorbells that a host rings without telling; answers whether one was rung.
+    /// Looks at doorbells that a host rings without telling; returns whether one was rung.
     pub(super) fn poll_doorbells(&mut self) -> bool {
         self.may_access_memory()
             && (self.engine.poll_mapped(&self.memory) | self.engine.poll_shadow(&self.memory))
@@ -164,7 +164,7 @@ impl Function {
         self.engine.doorbell_file()
     }
 
-    /// Asks the host to tell when it rings a doorbell in memory, from now on; answers whether one was rung before that.
+    /// Asks the host to tell when it rings a doorbell in memory, from now on; returns whether one was rung before that.
     pub(super) fn prepare_to_sleep(&mut self) -> bool {
         self.may_access_memory() && self.engine.prepare_to_sleep(&self.memory)
     }

@@ -1,7 +1,7 @@
 //! The messages of the vfio-user protocol, version 0.1: bytes to typed requests, and replies to bytes.
 //!
 //! Everything a client sends is parsed here once. A header that cannot be trusted ends the connection; a message with a
-//! sound header and a body that makes no sense is answered with an errno, and the next one is read.
+//! sound header and a body that makes no sense gets an errno, and the next one is read.
 //!
 //! What this does not do: it touches no file descriptor and knows nothing of NVMe.
 //!
@@ -347,7 +347,7 @@ impl<'a> Request<'a> {
     /// Reads the body of a command.
     ///
     /// # Errors
-    /// The errno to answer with; the connection goes on.
+    /// The errno to reply with; the connection goes on.
     pub fn parse(header: &Header, body: &'a [u8]) -> Result<Self, Errno> {
         Ok(match header.command {
             command::VERSION => {
@@ -692,7 +692,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_command_is_answered_and_its_body_skipped() {
+    fn an_unknown_command_gets_a_reply_and_its_body_skipped() {
         let header = Header::parse(&header(99, 20, 0)).unwrap();
         assert_eq!(header.body_bytes(), 4);
         assert_eq!(Request::parse(&header, &[0; 4]), Err(Errno::NOSYS));

@@ -104,7 +104,7 @@ impl Config {
         self.bytes.get(start..start.checked_add(count)?)
     }
 
-    /// What a guest writes; answers whether it asks for a function level reset.
+    /// What a guest writes; returns whether it asks for a function level reset.
     pub(super) fn write(&mut self, offset: u64, data: &[u8]) -> Option<bool> {
         let start = usize::try_from(offset).ok()?;
         let end = start.checked_add(data.len()).filter(|&end| end <= CONFIG_BYTES)?;

@@ -156,7 +156,7 @@ impl Server {
         self.connection.borrow().is_some()
     }
 
-    /// Stops taking commands from the guest's queues, or goes on. The monitor's messages are answered meanwhile.
+    /// Stops taking commands from the guest's queues, or goes on. The monitor's messages are served meanwhile.
     pub fn set_paused(&self, is_paused: bool) {
         self.is_paused.set(is_paused);
         if let Some(connection) = &mut *self.connection.borrow_mut() {

@@ -37,10 +37,10 @@ impl Unconnected {
     ) -> Result<Vec<u8>, Errno> {
         self.function
             .handle(request, files, now)
-            .map(|answer| answer.body.to_vec())
+            .map(|response| response.body.to_vec())
     }
 
-    /// One turn; answers whether there was something to do.
+    /// One turn; returns whether there was something to do.
     pub fn turn(&mut self, now: Instant) -> bool {
         let mut context = Context::from_waker(Waker::noop());
         let rung = self.function.poll_doorbells();

@@ -192,7 +192,7 @@ impl Server {
         self.connection.borrow().is_some()
     }
 
-    /// Whether the front end has stopped a queue, and waits for its requests. QEMU answers no command meanwhile.
+    /// Whether the front end has stopped a queue, and waits for its requests. QEMU serves no command meanwhile.
     #[must_use]
     pub fn is_stopping(&self) -> bool {
         let connection = self.connection.borrow();
@@ -201,7 +201,7 @@ impl Server {
             .is_some_and(|connection| connection.backend.is_stopping())
     }
 
-    /// Stops taking requests from the guest's queues, or goes on. The front end's messages are answered meanwhile.
+    /// Stops taking requests from the guest's queues, or goes on. The front end's messages are served meanwhile.
     pub fn set_paused(&self, is_paused: bool) {
         self.is_paused.set(is_paused);
         self.waker.take().into_iter().for_each(Waker::wake);

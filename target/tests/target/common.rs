@@ -111,7 +111,7 @@ pub struct Pdu {
 
 /// A completion.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct Completed {
     pub cid: u16,
     /// SCT in bits 10:8, SC in 7:0; Do Not Retry is bit 14.
     pub status: u16,
@@ -119,7 +119,7 @@ pub struct Answer {
     pub data: Vec<u8>,
 }
 
-impl Answer {
+impl Completed {
     /// Without Do Not Retry.
     pub fn code(&self) -> u16 {
         self.status & 0x7ff
@@ -216,12 +216,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Raw<S> {
     }
 
     /// The next completion, with the data that came before it.
-    pub async fn answer(&mut self) -> Answer {
-        self.answer_if_any().await.expect("an answer")
+    pub async fn completion(&mut self) -> Completed {
+        self.completion_if_any().await.expect("an answer")
     }
 
     /// The same, where the target may have closed the connection instead.
-    pub async fn answer_if_any(&mut self) -> Option<Answer> {
+    pub async fn completion_if_any(&mut self) -> Option<Completed> {
         let mut data = Vec::new();
         loop {
             let pdu = self.receive().await?;
@@ -232,7 +232,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Raw<S> {
                     data.extend(&pdu.data);
                     if pdu.flags & 0b1000 != 0 {
                         let cid = u16::from_le_bytes([pdu.header[0], pdu.header[1]]);
-                        return Some(Answer {
+                        return Some(Completed {
                             cid,
                             status: 0,
                             result: 0,
@@ -242,7 +242,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Raw<S> {
                 }
                 0x05 => {
                     let h = &pdu.header;
-                    return Some(Answer {
+                    return Some(Completed {
                         cid: u16::from_le_bytes([h[12], h[13]]),
                         status: u16::from_le_bytes([h[14], h[15]]) >> 1,
                         result: u64::from_le_bytes(h[..8].try_into().unwrap()),
@@ -255,9 +255,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Raw<S> {
     }
 
     /// A command and its completion.
-    pub async fn execute(&mut self, sqe: [u8; 64], data: &[u8]) -> Answer {
+    pub async fn execute(&mut self, sqe: [u8; 64], data: &[u8]) -> Completed {
         self.command(sqe, data).await;
-        self.answer().await
+        self.completion().await
     }
 }
 
@@ -392,19 +392,19 @@ impl Identity {
     }
 
     /// A connection with its queue connected.
-    pub async fn queue<A: Address>(&self, address: A, qid: u16, cntlid: u16) -> (Raw<A::Stream>, Answer) {
+    pub async fn queue<A: Address>(&self, address: A, qid: u16, cntlid: u16) -> (Raw<A::Stream>, Completed) {
         let mut raw = Raw::open(address).await;
         raw.initialize().await;
         let kato_ms = if qid == 0 { self.kato_ms } else { 0 };
         let data = connect_data(self.hostid, cntlid, self.subnqn, self.hostnqn);
-        let answer = raw.execute(connect_sqe(0, qid, 31, kato_ms), &data).await;
-        (raw, answer)
+        let completion = raw.execute(connect_sqe(0, qid, 31, kato_ms), &data).await;
+        (raw, completion)
     }
 
     /// An enabled controller.
     pub async fn admin<A: Address>(&self, address: A) -> (Raw<A::Stream>, u16) {
-        let (mut admin, answer) = self.queue(address, 0, 0xffff).await;
-        let cntlid = answer.ok().result as u16;
+        let (mut admin, completion) = self.queue(address, 0, 0xffff).await;
+        let cntlid = completion.ok().result as u16;
         admin.execute(property_set_cc(1, 0x0046_0001), &[]).await.ok();
         let csts = admin.execute(property_get(2, 0x1c, false), &[]).await.ok();
         assert_eq!(csts.result, 1, "CSTS.RDY");
@@ -413,8 +413,8 @@ impl Identity {
 
     pub async fn connect<A: Address>(&self, address: A) -> Host<A::Stream> {
         let (admin, cntlid) = self.admin(address).await;
-        let (io, answer) = self.queue(address, 1, cntlid).await;
-        answer.ok();
+        let (io, completion) = self.queue(address, 1, cntlid).await;
+        completion.ok();
         Host { admin, io, cntlid }
     }
 }

@@ -102,7 +102,7 @@ fn preempt_and_abort_waits_for_a_write_inside_the_drive_and_late_writes_change_n
         // Even if the host registers again, the command that waited for its data is over.
         register(&namespace, VICTIM, VICTIM_KEY).await;
         host.io.send(&h2c_data(2, ttag, 0, true, &[2; 4096])).await;
-        let aborted = host.io.answer().await;
+        let aborted = host.io.completion().await;
         assert_eq!((aborted.cid, aborted.status), (2, 0x1b), "aborted by preempt");
         assert!(
             !preempt.is_finished(),
@@ -112,7 +112,7 @@ fn preempt_and_abort_waits_for_a_write_inside_the_drive_and_late_writes_change_n
         faults.release();
         preempt.await.unwrap().unwrap();
         assert_eq!(
-            host.io.answer().await.ok().cid,
+            host.io.completion().await.ok().cid,
             1,
             "it happened before the preempt completed"
         );
@@ -159,7 +159,7 @@ fn preempt_and_abort_waits_for_io_whose_caller_is_gone() {
     });
 }
 
-/// A drive that answers reads, each with the next of these bytes once they have come.
+/// A drive that completes reads, each with the next of these bytes once they have come.
 struct Slow(RefCell<VecDeque<oneshot::Receiver<Bytes>>>);
 
 impl BlockDevice for Slow {
@@ -168,8 +168,8 @@ impl BlockDevice for Slow {
     }
 
     fn read(&self, _: LbaRange) -> Io<Bytes> {
-        let answer = self.0.borrow_mut().pop_front().unwrap();
-        Io::running(async { Ok(answer.await.unwrap()) })
+        let completion = self.0.borrow_mut().pop_front().unwrap();
+        Io::running(async { Ok(completion.await.unwrap()) })
     }
 
     fn write(&self, _: Lba, _: &[Bytes], _: Durability) -> Io<()> {
@@ -191,18 +191,18 @@ impl BlockDevice for Slow {
 
 /// An engine gives up on a read that takes too long and reads elsewhere. Nobody is fenced meanwhile.
 #[test]
-fn the_answer_to_a_read_whose_caller_is_gone_is_dropped_when_it_comes() {
+fn the_completion_of_a_read_whose_caller_is_gone_is_dropped_when_it_comes() {
     run(async {
-        let (answers, receivers): (Vec<_>, _) = (0..3).map(|_| oneshot::channel()).unzip();
+        let (completions, receivers): (Vec<_>, _) = (0..3).map(|_| oneshot::channel()).unzip();
         let namespace = ReservedNamespace::open(Rc::new(Slow(RefCell::new(receivers))), UUID, None).unwrap();
         let finishing = tokio::task::spawn_local(namespace.finish_dropped());
         let local = namespace.local(VICTIM);
         let memory: Arc<[u8]> = Arc::from([7; 4096]);
-        for answer in answers {
+        for completion in completions {
             let mut read = local.read(FIRST);
             assert!((&mut read).now_or_never().is_none());
             drop(read);
-            answer.send(Bytes::from_owner(Arc::clone(&memory))).unwrap();
+            completion.send(Bytes::from_owner(Arc::clone(&memory))).unwrap();
             until(|| Arc::strong_count(&memory) == 1).await;
         }
         drop((local, namespace));
@@ -388,7 +388,7 @@ fn reservation_commands_work_over_the_wire() {
         a.admin.execute(sqe(0x18, 2, 0, &[]), &[]).await.ok();
         let preempt_abort = inline(sqe(0x11, 1, 1, &[2 | 5 << 8]), 16);
         b.io.execute(preempt_abort, &keys(0xb, 0xa)).await.ok();
-        assert_eq!(a.admin.answer().await.ok().result, 0x0080_0006);
+        assert_eq!(a.admin.completion().await.ok().result, 0x0080_0006);
         let page = a
             .admin
             .execute(transport(sqe(0x02, 3, 0, &[0x80 | 15 << 16]), 64), &[])
@@ -450,7 +450,7 @@ fn registrations_and_the_reservation_survive_a_restart() {
 }
 
 #[test]
-fn a_change_that_cannot_be_persisted_is_not_answered_with_success() {
+fn a_change_that_cannot_be_persisted_does_not_succeed() {
     run(async {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("gone").join("d1.reservations");
@@ -494,7 +494,7 @@ fn a_preempted_key_is_not_said_to_be_gone_before_that_is_on_the_medium() {
 }
 
 #[test]
-fn concurrent_changes_are_all_on_the_medium_when_they_are_answered() {
+fn concurrent_changes_are_all_on_the_medium_when_they_complete() {
     run(async {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("d1.reservations");

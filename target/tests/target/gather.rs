@@ -2,8 +2,8 @@
 
 use crate::common::*;
 
-/// Sends a Gather Read that claims `count` extents, and offers `bytes` for the answer.
-async fn gather_read(host: &mut Host, count: u32, extents: &[(u64, u32)], bytes: u32) -> Answer {
+/// Sends a Gather Read that claims `count` extents, and offers `bytes` for the returned data.
+async fn gather_read(host: &mut Host, count: u32, extents: &[(u64, u32)], bytes: u32) -> Completed {
     let descriptors = extents
         .iter()
         .map(|(start, blocks)| [&start.to_le_bytes()[..], &blocks.to_le_bytes()].concat());
@@ -31,10 +31,10 @@ fn the_target_announces_the_command_and_returns_extents_in_the_order_of_the_list
             let write = inline(write_sqe(1, lba, 1, false), 4096);
             host.io.execute(write, &[lba as u8; 4096]).await.ok();
         }
-        let answer = gather_read(&mut host, 3, &[(50, 1), (3, 2), (4, 1)], 4 * 4096)
+        let completion = gather_read(&mut host, 3, &[(50, 1), (3, 2), (4, 1)], 4 * 4096)
             .await
             .ok();
-        assert!(answer.data == [[50; 4096], [3; 4096], [4; 4096], [4; 4096]].concat());
+        assert!(completion.data == [[50; 4096], [3; 4096], [4; 4096], [4; 4096]].concat());
     });
 }
 

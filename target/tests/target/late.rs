@@ -24,13 +24,13 @@ async fn host(target: &Target, kato_ms: u32) -> Host {
     identity.connect(via(target).await).await
 }
 
-/// Sends a write of sevens to the first block, and does not wait for its answer.
+/// Sends a write of sevens to the first block, and does not wait for its completion.
 async fn send_write(host: &mut Host) {
     let write = inline(write_sqe(1, 0, 1, false), 4096);
     host.io.command(write, &[7; 4096]).await;
 }
 
-/// The same with a Keep Alive on the other queue: that one lies there says nothing, its host has waited for the answer
+/// The same with a Keep Alive on the other queue: that one lies there says nothing, its host has waited for the completion
 /// in vain.
 async fn send_keep_alive_and_write(host: &mut Host) {
     host.admin.command(sqe(0x18, 1, 0, &[]), &[]).await;
@@ -70,9 +70,9 @@ fn what_may_have_been_given_up_is_refused_as_not_begun_on_every_queue() {
         send_keep_alive_and_write(&mut host).await;
         stop(Duration::from_millis(3100));
         // On a machine that held it up for longer still, the association has ended, which is as good.
-        if let Some(answer) = host.io.receive().await {
-            assert_eq!(answer.pdu_type, 0x05);
-            let status = u16::from_le_bytes(answer.header[14..16].try_into().unwrap()) >> 1;
+        if let Some(completion) = host.io.receive().await {
+            assert_eq!(completion.pdu_type, 0x05);
+            let status = u16::from_le_bytes(completion.header[14..16].try_into().unwrap()) >> 1;
             assert_eq!(status, ANA_TRANSITION, "it may be sent again");
             assert_eq!(first_byte(&target).await, 0);
             let again = host
@@ -162,9 +162,9 @@ fn what_a_paused_thread_has_delayed_is_no_sign_of_the_host_s_life() {
         let stale = inline(write_sqe(2, 0, 1, false), 4096);
         host.io.command(stale, &[8; 4096]).await;
         // On a machine that stood still, the association has ended, which is as good.
-        while let Some(answer) = host.io.answer_if_any().await {
-            if answer.cid == 2 {
-                assert_eq!(answer.status, ANA_TRANSITION);
+        while let Some(completion) = host.io.completion_if_any().await {
+            if completion.cid == 2 {
+                assert_eq!(completion.status, ANA_TRANSITION);
                 break;
             }
         }
@@ -224,7 +224,7 @@ async fn fill_the_gate(host: &mut Host, faults: &Faults) {
     let mut write_zeroes = write_sqe(4, 1, 1, false);
     write_zeroes[0] = 0x08;
     host.io.command(write_zeroes, &[]).await;
-    // What is sent before this is in when this is answered.
+    // What is sent before this is in when this is completed.
     assert_eq!(host.io.execute(read_sqe(5, 2, 1), &[]).await.ok().cid, 5);
 }
 
@@ -240,7 +240,7 @@ fn a_device_is_told_when_a_command_arrived_however_long_it_waited_since() {
         stop(Duration::from_millis(20));
         faults.release();
         for cid in 1..=4 {
-            assert_eq!(host.io.answer().await.ok().cid, cid);
+            assert_eq!(host.io.completion().await.ok().cid, cid);
             let arrived = told.borrow().as_ref().unwrap().get();
             assert!(arrived <= arrived_before, "command {cid} is as old as it is");
         }
@@ -257,10 +257,10 @@ fn what_waited_for_a_fused_pair_for_too_long_is_refused_as_not_begun() {
         faults.release();
         let mut ended = Vec::new();
         for _ in 1..=4 {
-            let Some(answer) = host.io.answer_if_any().await else {
+            let Some(completion) = host.io.completion_if_any().await else {
                 break; // A machine that stood still for longer: the association has ended, which is as good.
             };
-            ended.push((answer.cid, answer.status));
+            ended.push((completion.cid, completion.status));
         }
         // The comparison itself may have been given up by then.
         assert!(

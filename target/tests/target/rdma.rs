@@ -70,7 +70,7 @@ fn a_write_whose_data_comes_in_time_is_executed() {
         send_delayed_write(&mut host).await;
         assert_eq!(first_byte(&target).await, 0);
         deliver_data();
-        host.io.answer().await.ok();
+        host.io.completion().await.ok();
         assert_eq!(first_byte(&target).await, 7);
     });
 }
@@ -84,13 +84,13 @@ fn data_that_comes_after_its_host_was_silent_is_refused_although_the_host_is_hea
         tokio::time::sleep(Duration::from_millis(3100)).await;
         host.admin.command(sqe(0x18, 1, 0, &[]), &[]).await;
         // On a machine that was held up for longer, the association has ended, which is as good.
-        if host.admin.answer_if_any().await.is_some() {
+        if host.admin.completion_if_any().await.is_some() {
             // A capsule makes the target find the I/O queue empty, while the data is still on its way.
             host.io.command(read_sqe(2, 0, 1), &[]).await;
             host.admin.execute(sqe(0x18, 2, 0, &[]), &[]).await.ok();
             deliver_data();
             for _ in 0..2 {
-                assert_eq!(host.io.answer().await.status, ANA_TRANSITION);
+                assert_eq!(host.io.completion().await.status, ANA_TRANSITION);
             }
             assert_eq!(first_byte(&target).await, 0);
             let again = transport(write_sqe(1, 0, 1, false), 4096);
@@ -108,8 +108,8 @@ fn fetched_data_is_no_sign_of_life() {
         send_delayed_write(&mut host).await;
         tokio::time::sleep(Duration::from_millis(3100)).await;
         deliver_data();
-        let answer = host.io.answer_if_any().await;
-        assert!(answer.is_none_or(|answer| answer.status == ANA_TRANSITION));
+        let completion = host.io.completion_if_any().await;
+        assert!(completion.is_none_or(|completion| completion.status == ANA_TRANSITION));
         // The timeout runs from the capsule, so it has passed.
         tokio::time::sleep(Duration::from_millis(1000)).await;
         host.admin.command(sqe(0x18, 1, 0, &[]), &[]).await;
@@ -145,7 +145,7 @@ fn a_host_that_is_preempted_while_its_data_is_fetched_writes_nothing() {
         send_delayed_write(&mut victim).await;
         other.io.execute(acquire(2), &keys(2, 1)).await.ok();
         deliver_data();
-        assert_eq!(victim.io.answer().await.code(), ABORTED_BY_PREEMPT);
+        assert_eq!(victim.io.completion().await.code(), ABORTED_BY_PREEMPT);
         assert_eq!(other.io.execute(read_sqe(3, 0, 1), &[]).await.ok().data[0], 0);
     });
 }
@@ -155,8 +155,8 @@ fn an_io_queue_cannot_join_a_controller_of_another_transport() {
     on_rdma(async || {
         let (target, _) = memory_target().await;
         let (_admin, cntlid) = Identity::default().admin(target.address).await;
-        let (_, answer) = Identity::default().queue(via(&target).await, 1, cntlid).await;
-        assert_eq!(answer.code(), 0x182, "Connect Invalid Parameters");
+        let (_, completion) = Identity::default().queue(via(&target).await, 1, cntlid).await;
+        assert_eq!(completion.code(), 0x182, "Connect Invalid Parameters");
     });
 }
 
@@ -165,8 +165,8 @@ fn a_read_into_the_capsule_is_refused_and_the_queue_goes_on() {
     on_rdma(async || {
         let (target, _) = memory_target().await;
         let mut host = host(&target, 0).await;
-        let answer = host.io.execute(inline(read_sqe(1, 0, 1), 4096), &[]).await;
-        assert_eq!(answer.code(), 0x11, "SGL Descriptor Type Invalid");
+        let completion = host.io.execute(inline(read_sqe(1, 0, 1), 4096), &[]).await;
+        assert_eq!(completion.code(), 0x11, "SGL Descriptor Type Invalid");
         host.io.execute(read_sqe(1, 0, 1), &[]).await.ok();
     });
 }

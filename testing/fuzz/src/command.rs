@@ -1,4 +1,4 @@
-//! Commands and the structures that answer them: what a target decodes of a host, and a host of a target.
+//! Commands and the structures that they return: what a target decodes of a host, and a host of a target.
 //!
 //! A command that was decoded, asked for by the host's side and decoded again is the same, as far as the host's side
 //! can ask for it. Pages and lists survive encoding; their memory is bounded by their bytes.

@@ -1,4 +1,4 @@
-//! The initiator's queue pair under a hostile controller: answers, data and R2Ts of any kind in any order, and any
+//! The initiator's queue pair under a hostile controller: completions, data and R2Ts of any kind in any order, and any
 //! bytes at all.
 //!
 //! - Every command that was submitted completes exactly once, and a closed connection leaves none.
@@ -31,7 +31,7 @@ mod step {
     pub(super) const IC_RESP: u8 = 1;
     /// Of this side: a command.
     pub(super) const SUBMIT: u8 = 2;
-    pub(super) const ANSWER: u8 = 3;
+    pub(super) const COMPLETE: u8 = 3;
     pub(super) const DATA: u8 = 4;
     pub(super) const R2T: u8 = 5;
     /// Of this side: the socket takes some of what is queued.
@@ -140,7 +140,7 @@ impl Controller {
                 }
             }
             step::SUBMIT => self.submit(input),
-            step::ANSWER => {
+            step::COMPLETE => {
                 let cid = self.cid(input);
                 let status = if input.u8() & 1 == 0 {
                     Status::SUCCESS
@@ -322,7 +322,7 @@ impl Controller {
         assert_eq!(self.queue.outstanding(), self.commands.len());
     }
 
-    /// Everything comes out when the connection ends. Answers what was received.
+    /// Everything comes out when the connection ends. Returns what was received.
     fn end(mut self) -> usize {
         self.write(255);
         self.queue.handle_closed(CloseReason::PeerClosed);
@@ -363,7 +363,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
             ]
             .concat()
         };
-        let answer = |back| vec![step::ANSWER, back, 0];
+        let complete = |back| vec![step::COMPLETE, back, 0];
         let r2t = |offset: u16, bytes: u16| {
             [
                 &[step::R2T, 0, 7, 0][..],
@@ -382,15 +382,15 @@ pub fn seeds() -> Vec<Vec<u8>> {
             ]
             .concat()
         };
-        seeds.push([start.clone(), submit(0, 1), answer(0)].concat());
-        seeds.push([start.clone(), submit(1, 4096), answer(0)].concat());
+        seeds.push([start.clone(), submit(0, 1), complete(0)].concat());
+        seeds.push([start.clone(), submit(1, 4096), complete(0)].concat());
         seeds.push(
             [
                 start.clone(),
                 submit(1, 20000),
                 r2t(0, 12000),
                 r2t(12000, 8000),
-                answer(0),
+                complete(0),
             ]
             .concat(),
         );
@@ -401,7 +401,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
                 submit(2, 9000),
                 data(0, 5000, 0),
                 data(5000, 4000, 5),
-                answer(0),
+                complete(0),
             ]
             .concat(),
         );
@@ -411,8 +411,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
                 submit(0, 1),
                 submit(2, 100),
                 submit(0, 1),
-                answer(1),
-                answer(2),
+                complete(1),
+                complete(2),
             ]
             .concat(),
         );

@@ -2,7 +2,7 @@
 //! its runs consist of.
 //!
 //! - A root that is believed is written and read again to the same.
-//! - A map over it answers every lookup, with an entry or with an error, and ends.
+//! - A map over it completes every lookup, with an entry or with an error, and ends.
 //! - Memory is bounded by the bytes that are there, not by the counts in them.
 
 use std::mem::offset_of;
@@ -88,7 +88,7 @@ fn repair_root(bytes: &mut [u8]) {
     put(header, at, &crc);
 }
 
-/// Drives that answer every read of a map block with the next of a few blocks, made right for the place if `repair`
+/// Drives that complete every read of a map block with the next of a few blocks, made right for the place if `repair`
 /// says so. What is appended is kept instead.
 struct Drives {
     blocks: Vec<Vec<u8>>,
@@ -108,7 +108,7 @@ impl PageStore for Drives {
     fn read(&self, lba: Lba, _: MapEntry) -> LocalBoxFuture<'static, Result<Bytes, BlockError>> {
         let appended = self.appended.borrow();
         let found = appended.iter().find(|block| block.lba == lba);
-        let answer = match (found, self.blocks.len()) {
+        let reply = match (found, self.blocks.len()) {
             (Some(block), _) => Ok(block.data.clone()),
             (None, 0) => Err(BlockError::Unrecovered { start: lba }),
             (None, count) => {
@@ -119,7 +119,7 @@ impl PageStore for Drives {
                 Ok(block.into())
             }
         };
-        async move { answer }.boxed_local()
+        async move { reply }.boxed_local()
     }
 }
 

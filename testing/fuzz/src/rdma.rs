@@ -61,7 +61,7 @@ async fn exchange(endpoint: Box<dyn Endpoint>, private_data: &[u8], is_valid: bo
     let host: Nqn = "nqn.host".parse().expect("an NQN");
     let names = ConnectData::new(HostId([1; 16]), CNTLID_DYNAMIC, &Nqn::discovery(), &host);
     queue.endpoint().copy_in(memory.span, names.as_bytes());
-    let mut unanswered = 0_usize;
+    let mut outstanding = 0_usize;
     for mut sqe in entries
         .chunks_exact(size_of::<Sqe>())
         .flat_map(Sqe::read_from_bytes)
@@ -78,7 +78,7 @@ async fn exchange(endpoint: Box<dyn Endpoint>, private_data: &[u8], is_valid: bo
         queue.endpoint().copy_in(capsule, sqe.as_bytes());
         queue.add_work(Operation::Send { invalidate: None }, capsule);
         queue.post().expect("room in the send queue");
-        unanswered += 1;
+        outstanding += 1;
         for _ in 0..TURNS {
             tokio::task::yield_now().await;
         }
@@ -88,7 +88,7 @@ async fn exchange(endpoint: Box<dyn Endpoint>, private_data: &[u8], is_valid: bo
         while queue.next_completed().is_some() {}
         while let Some(response) = queue.next_message() {
             assert_eq!(response.bytes(), SHAPE.message_bytes);
-            unanswered = unanswered
+            outstanding = outstanding
                 .checked_sub(1)
                 .expect("no more responses than commands");
         }

@@ -1,6 +1,6 @@
 //! The file that a drive's reservations are kept in.
 //!
-//! A table that is believed is the same after it has been written and read again, and answers every question a command
+//! A table that is believed is the same after it has been written and read again, and serves every question a command
 //! asks of it.
 
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
 //! The target's queue pair under a hostile host: commands and data of any kind in any order, and any bytes at all.
 //!
-//! - Each command of the host is answered at most once, and only commands that it sent.
+//! - Each command of the host is completed at most once, and only commands that it sent.
 //! - A request that is yielded has exactly the data that its entry announced, and is yielded once. The entry of a Gather
 //!   Read announces the reply, and the request has the list from its capsule.
 //! - R2Ts never ask for more than [`R2T_BYTES_MAX`] at a time.
@@ -45,10 +45,10 @@ mod step {
     pub(super) const COUNT: u8 = 9;
 }
 
-/// What the host sent and has no answer to.
+/// What the host sent and has no completion for.
 #[derive(Debug, Default)]
 struct Sent {
-    /// Asked for by R2T, until the command is yielded or answered.
+    /// Asked for by R2T, until the command is yielded or completed.
     asked: u32,
     /// The length of the data in the command's capsule.
     capsule_bytes: usize,
@@ -62,7 +62,7 @@ struct Host {
     /// As the last ICReq asked.
     encoder: Encoder,
     /// What the queue pair transmits.
-    answers: Framer<FromController>,
+    replies: Framer<FromController>,
     hpda: u8,
     requests: Vec<Request<()>>,
     sent: BTreeMap<u16, Sent>,
@@ -96,7 +96,7 @@ impl Host {
             queue: QueuePair::new(now),
             now,
             encoder: Encoder::default(),
-            answers: Framer::new(),
+            replies: Framer::new(),
             hpda: 0,
             requests: Vec::new(),
             sent: BTreeMap::new(),
@@ -152,7 +152,7 @@ impl Host {
             step::CLOSE => self.queue.handle_close(),
             _ => unreachable!("a step is one of the above"),
         }
-        self.check_answers();
+        self.check_replies();
     }
 
     fn connect(&mut self, input: &mut Input<'_>, out: &mut TransmitQueue) {
@@ -248,14 +248,14 @@ impl Host {
             assert!(length <= TRANSFER_BYTES_MAX);
             let has_list = half.sqe.opcode == gather::OPCODE.0;
             if has_list {
-                assert_eq!(half.answer_bytes_max, length);
+                assert_eq!(half.reply_bytes_max, length);
             } else {
                 assert!(
                     bytes == 0 || bytes == length as usize,
                     "{bytes} bytes of a command that announced {length}"
                 );
             }
-            assert!(half.answer_bytes_max <= length);
+            assert!(half.reply_bytes_max <= length);
             if self.known {
                 let sent = self.sent.get_mut(&half.cid()).expect("yielded, so it was sent");
                 assert!(!sent.yielded, "yielded twice");
@@ -288,7 +288,7 @@ impl Host {
         if let (Ok(FabricsCommand::Connect(connect)), true) = (connect, status.is_success()) {
             self.queue.handle_connected(connect);
         }
-        let bytes = request.answer_bytes_max.min(u32::from(input.u16()));
+        let bytes = request.reply_bytes_max.min(u32::from(input.u16()));
         let mut completion = request.complete(status).with_result(u64::from(flags & 2));
         if bytes > 0 {
             completion = completion.with_data(vec![Bytes::from(vec![7; bytes as usize])]);
@@ -297,18 +297,18 @@ impl Host {
     }
 
     /// Reads what is transmitted as a host does.
-    fn check_answers(&mut self) {
+    fn check_replies(&mut self) {
         let bytes = written(self.queue.transmits());
         // The ICResp is the first and carries no digests; before it, nothing but a TermReq is sent.
-        self.answers.buffer(bytes.len()).extend_from_slice(&bytes);
+        self.replies.buffer(bytes.len()).extend_from_slice(&bytes);
         loop {
             let pdu = self
-                .answers
+                .replies
                 .next_pdu()
                 .expect("what a target sends is well-formed");
             let Some(pdu) = pdu else { break };
             match pdu {
-                FromController::IcResp(response) => self.answers.set_limits(FramerLimits {
+                FromController::IcResp(response) => self.replies.set_limits(FramerLimits {
                     digests: response.dgst.digests(),
                     capsule_bytes_max: 0,
                     data_bytes_max: TRANSFER_BYTES_MAX,
@@ -317,13 +317,13 @@ impl Host {
                 FromController::TermReq(_) => assert!(self.queue.is_closing()),
                 FromController::CapsuleResp(cqe) => {
                     let cqe = Cqe::read_from_bytes(&*cqe).expect("16 bytes");
-                    self.answered(cqe.cid.get());
+                    self.note_completed(cqe.cid.get());
                 }
                 FromController::C2HData(data) => {
                     assert!(data.data.is_ok(), "digests are right");
                     assert!(data.last, "one PDU a command");
                     if data.success {
-                        self.answered(data.header.cccid.get());
+                        self.note_completed(data.header.cccid.get());
                     }
                 }
                 FromController::R2T(r2t) => {
@@ -340,12 +340,12 @@ impl Host {
                 }
             }
         }
-        assert_eq!(self.answers.pending_bytes(), 0, "whole PDUs");
+        assert_eq!(self.replies.pending_bytes(), 0, "whole PDUs");
         let asked: u32 = self.sent.values().map(|sent| sent.asked).sum();
         assert!(asked <= R2T_BYTES_MAX, "{asked} bytes asked for at a time");
     }
 
-    fn answered(&mut self, cid: u16) {
+    fn note_completed(&mut self, cid: u16) {
         if self.known {
             assert!(
                 self.sent.remove(&cid).is_some(),

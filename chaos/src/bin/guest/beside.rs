@@ -14,7 +14,7 @@ const AT_ONCE: usize = 2;
 /// These move their data through agents on emulated CPUs, which never wait. Beside another test they miss their timeouts.
 const ALONE: [&str; 4] = ["zns", "null-blk", "rdma", "frozen-queue"];
 
-/// Runs each of the tests in a process of its own, and answers which of them failed. Their lines begin with their names.
+/// Runs each of the tests in a process of its own, and returns which of them failed. Their lines begin with their names.
 pub(super) fn run<'a>(program: &Path, names: &[&'a str]) -> anyhow::Result<Vec<&'a str>> {
     let (alone, others): (Vec<_>, Vec<_>) = names.iter().copied().partition(|name| ALONE.contains(name));
     let mut failed = run_at_once::<1>(program, &alone)?;

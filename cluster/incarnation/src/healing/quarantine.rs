@@ -47,7 +47,7 @@ async fn settled(
 }
 
 /// Tells the other data threads which chunks are settled on this one, for as long as the incarnation lives.
-pub(super) async fn answer_other_threads(ownership: Rc<Ownership>) {
+pub(super) async fn serve_other_threads(ownership: Rc<Ownership>) {
     let Some(mut inbox) = ownership.parts().thread.take_inbox() else {
         return;
     };

@@ -71,7 +71,7 @@ struct Count {
 }
 
 impl Ownership {
-    /// Answers dry runs, reports finished salvages and counts lost blocks, for as long as the incarnation lives.
+    /// Completes dry runs, reports finished salvages and counts lost blocks, for as long as the incarnation lives.
     pub(crate) async fn follow_salvages(self: Rc<Self>) {
         let mut maps = self.parts.map.subscribe();
         loop {
@@ -127,7 +127,7 @@ impl Ownership {
             (_, None) => return,
         };
         if let Some(outcome) = outcome {
-            self.answer(volume.id, volume.epoch, request.number, outcome)
+            self.complete_request(volume.id, volume.epoch, request.number, outcome)
                 .await;
         }
     }
@@ -254,7 +254,7 @@ impl Ownership {
         is_due
     }
 
-    /// Returns the order under which to open `grant`, if there is one. A request that no longer holds is answered.
+    /// Returns the order under which to open `grant`, if there is one. A request that no longer holds is completed.
     pub(super) async fn salvage_order(&self, grant: &EpochGrant) -> Option<SalvageOrder> {
         let volume = self.volume(grant.volume)?;
         let request = volume.salvage.ordered()?;
@@ -264,7 +264,7 @@ impl Ownership {
                 .to_owned()
         });
         if let Some(reason) = interrupted.or_else(|| returned_drive(&self.map(), request)) {
-            self.answer(grant.volume, grant.epoch, request.number, Outcome::Failed(reason))
+            self.complete_request(grant.volume, grant.epoch, request.number, Outcome::Failed(reason))
                 .await;
             return None;
         }
@@ -283,7 +283,7 @@ impl Ownership {
         order.drives.contains(&drive) && volume.salvage.waives_fence(recovered, drive)
     }
 
-    /// Answers `request` if `attempt` has failed in a way that no retry can mend.
+    /// Completes `request` if `attempt` has failed in a way that no retry can mend.
     pub(super) async fn salvage_failed(
         &self,
         grant: &EpochGrant,
@@ -299,21 +299,21 @@ impl Ownership {
         } else {
             error.to_string()
         };
-        self.answer(grant.volume, grant.epoch, request, Outcome::Failed(reason))
+        self.complete_request(grant.volume, grant.epoch, request, Outcome::Failed(reason))
             .await;
     }
 
-    async fn answer(&self, volume: VolumeId, epoch: Epoch, number: u64, mut outcome: Outcome) {
+    async fn complete_request(&self, volume: VolumeId, epoch: Epoch, number: u64, mut outcome: Outcome) {
         if let Outcome::Failed(reason) = &mut outcome {
             reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
         }
-        let answer = SalvageCommand::Answer {
+        let command = SalvageCommand::Answer {
             volume,
             epoch,
             number,
             outcome,
         };
-        self.propose_salvage(answer).await;
+        self.propose_salvage(command).await;
     }
 
     async fn propose_salvage(&self, command: SalvageCommand) {

@@ -259,8 +259,8 @@ impl Ownership {
         while self.is_current(volume, owner) {
             match self.parts.metadata.epoch_grant(volume).await {
                 Ok(Some(grant)) if grant.epoch == owner.epoch => return Some(grant),
-                answer => {
-                    tracing::debug!(%volume, error = ?answer.err(), "no epoch grant for the volume yet; retrying")
+                reply => {
+                    tracing::debug!(%volume, error = ?reply.err(), "no epoch grant for the volume yet; retrying")
                 }
             }
             self.sleep(RETRY).await;
@@ -285,7 +285,7 @@ impl Ownership {
         self.sleep((waited / 4).clamp(RETRY, RETRY_MAX)).await;
     }
 
-    /// Fences every dead incarnation on the drives of the grant's bands, as far as they answer, and has that recorded.
+    /// Fences every dead incarnation on the drives of the grant's bands, as far as they respond, and has that recorded.
     ///
     /// # Errors
     /// It was not enough: see [`check_fenced`].
@@ -299,7 +299,7 @@ impl Ownership {
         check_fenced(grant, &unfenced)
     }
 
-    /// Fences every dead incarnation on these drives and has that recorded. Answers the drives that may still hear from
+    /// Fences every dead incarnation on these drives and has that recorded. Returns the drives that may still hear from
     /// one, `None` if what was done is not on record.
     async fn fence_on(&self, drives: BTreeSet<DriveId>) -> Option<BTreeSet<DriveId>> {
         let Parts {

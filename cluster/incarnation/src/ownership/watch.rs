@@ -182,7 +182,7 @@ impl Ownership {
             incarnation: fabric.identity().incarnation,
             drives: BTreeSet::new(),
         };
-        let answer = within(&**env, LEASE_POLL, metadata.propose(nothing_new)).await;
-        matches!(answer, Some(Ok(_)))
+        let reply = within(&**env, LEASE_POLL, metadata.propose(nothing_new)).await;
+        matches!(reply, Some(Ok(_)))
     }
 }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use futures_util::FutureExt as _;
 use weft_incarnation::directory::RaftDirectory;
-use weft_incarnation::metadata::{Answer, Metadata};
+use weft_incarnation::metadata::{Metadata, ReplyFuture};
 use weft_proto::band::{Band, BandPurpose, ChunkSize, EpochGrant, Replacement};
 use weft_proto::id::{DriveId, Epoch, VolumeId};
 use weft_state::command::ReplacementRequest;
@@ -15,14 +15,14 @@ use weft_volume::seams::Directory as _;
 use weft_volume::testing::World;
 use weft_volume::testing::cluster::seams;
 
-/// Answers the first request by suggesting one more drive. Records whether each request was patient.
+/// Replies to the first request by suggesting one more drive. Records whether each request was patient.
 #[derive(Default)]
 struct SuggestsDrive(RefCell<Vec<bool>>);
 
 impl Metadata for SuggestsDrive {
-    fn grant_bands(&self, request: BandRequest) -> Answer<Vec<Band>> {
+    fn grant_bands(&self, request: BandRequest) -> ReplyFuture<Vec<Band>> {
         self.0.borrow_mut().push(request.patient);
-        let answer = match self.0.borrow().len() {
+        let reply = match self.0.borrow().len() {
             1 => Err(Refusal::RegisterFirst {
                 drives: [DriveId(7)].into(),
                 are_needed: false,
@@ -30,22 +30,22 @@ impl Metadata for SuggestsDrive {
             .into()),
             _ => Ok(Vec::new()),
         };
-        std::future::ready(answer).boxed_local()
+        std::future::ready(reply).boxed_local()
     }
 
-    fn propose(&self, _: Command) -> Answer<Reply> {
+    fn propose(&self, _: Command) -> ReplyFuture<Reply> {
         unreachable!()
     }
 
-    fn grant_replacement(&self, _: ReplacementRequest) -> Answer<Replacement> {
+    fn grant_replacement(&self, _: ReplacementRequest) -> ReplyFuture<Replacement> {
         unreachable!()
     }
 
-    fn epoch_grant(&self, _: VolumeId) -> Answer<Option<EpochGrant>> {
+    fn epoch_grant(&self, _: VolumeId) -> ReplyFuture<Option<EpochGrant>> {
         unreachable!()
     }
 
-    fn bands(&self, _: VolumeId) -> Answer<Option<Vec<Band>>> {
+    fn bands(&self, _: VolumeId) -> ReplyFuture<Option<Vec<Band>>> {
         unreachable!()
     }
 }

@@ -9,7 +9,7 @@ use futures_util::future::LocalBoxFuture;
 use weft_block::Device;
 use weft_block::memory::MemoryDrive;
 use weft_incarnation::fabric::{Fabric, IncarnationIdentity};
-use weft_incarnation::metadata::{Answer, Metadata};
+use weft_incarnation::metadata::{Metadata, ReplyFuture};
 use weft_incarnation::published::Published;
 use weft_incarnation::reach::{FenceError, Reach, ReservationKey, ReservationReport};
 use weft_proto::band::{Band, EpochGrant, Replacement};
@@ -32,7 +32,7 @@ struct Told {
     lost_reservation: Cell<bool>,
     /// Has its reservation put back in force by whoever asks.
     restores: Cell<bool>,
-    /// Answers registrations too late to be heard.
+    /// Completes registrations too late to be heard.
     is_late: Cell<bool>,
     /// Cannot store who is registered.
     forgetful: Cell<bool>,
@@ -42,7 +42,7 @@ struct Told {
     connection: Cell<Option<u64>>,
     /// Whether an external target confirms that a victim's commands have ended.
     confirms: Cell<bool>,
-    /// Keeps its answers for later.
+    /// Keeps its completions for later.
     hangs: Rc<Published<bool>>,
 }
 
@@ -66,7 +66,7 @@ impl Default for Told {
 type Fenced<T> = LocalBoxFuture<'static, Result<T, FenceError>>;
 
 impl Told {
-    fn answer<T: 'static>(&self, value: Result<T, FenceError>) -> Fenced<T> {
+    fn complete<T: 'static>(&self, value: Result<T, FenceError>) -> Fenced<T> {
         let mut hangs = self.hangs.subscribe();
         async move {
             while *hangs.borrow_and_update() {
@@ -96,28 +96,28 @@ impl Reach for Way {
 
     fn confirm_fence(&self, _own: ReservationKey, _victim: ReservationKey) -> Option<Fenced<()>> {
         let confirmed = self.0.confirms.get().then_some(());
-        let answer = self.0.answer(confirmed.ok_or(FenceError::Unreachable));
-        self.0.connection.get().map(|_| answer)
+        let fenced = self.0.complete(confirmed.ok_or(FenceError::Unreachable));
+        self.0.connection.get().map(|_| fenced)
     }
 
     fn restore_reservation(&self) -> Fenced<()> {
         if self.0.restores.get() {
             self.0.lost_reservation.set(false);
         }
-        self.0.answer(Ok(()))
+        self.0.complete(Ok(()))
     }
 
     fn register(&self, own: ReservationKey) -> Fenced<()> {
         self.0.registered.set(self.0.registered.get() + 1);
         self.0.registrants.borrow_mut().push((HOST, own));
-        self.0.answer(match self.0.is_late.get() {
+        self.0.complete(match self.0.is_late.get() {
             true => Err(FenceError::Unreachable),
             false => Ok(()),
         })
     }
 
     fn report(&self) -> Fenced<ReservationReport> {
-        self.0.answer(Ok(ReservationReport {
+        self.0.complete(Ok(ReservationReport {
             in_force: !self.0.lost_reservation.get(),
             registrants: self.0.registrants.borrow().clone(),
         }))
@@ -128,7 +128,7 @@ impl Reach for Way {
         let before = registrants.len();
         registrants.retain(|(_, key)| *key != victim);
         let found = registrants.len() < before;
-        self.0.answer(match (self.0.forgetful.get(), found) {
+        self.0.complete(match (self.0.forgetful.get(), found) {
             // Internal Error.
             (true, _) => Err(FenceError::Refused { status: 0x006 }),
             // Command Interrupted.
@@ -247,26 +247,26 @@ fn a_drive_that_lost_its_reservation_is_not_trusted_and_fences_nobody() {
 struct Says(Result<Reply, Refusal>);
 
 impl Metadata for Says {
-    fn propose(&self, command: Command) -> Answer<Reply> {
+    fn propose(&self, command: Command) -> ReplyFuture<Reply> {
         let recorded = matches!(command, Command::RecordRegistrations { .. });
         assert!(recorded, "{command:?}");
         let said = self.0.clone();
         async move { said.map_err(Into::into) }.boxed_local()
     }
 
-    fn grant_bands(&self, _: BandRequest) -> Answer<Vec<Band>> {
+    fn grant_bands(&self, _: BandRequest) -> ReplyFuture<Vec<Band>> {
         unreachable!()
     }
 
-    fn grant_replacement(&self, _: ReplacementRequest) -> Answer<Replacement> {
+    fn grant_replacement(&self, _: ReplacementRequest) -> ReplyFuture<Replacement> {
         unreachable!()
     }
 
-    fn epoch_grant(&self, _: VolumeId) -> Answer<Option<EpochGrant>> {
+    fn epoch_grant(&self, _: VolumeId) -> ReplyFuture<Option<EpochGrant>> {
         unreachable!()
     }
 
-    fn bands(&self, _: VolumeId) -> Answer<Option<Vec<Band>>> {
+    fn bands(&self, _: VolumeId) -> ReplyFuture<Option<Vec<Band>>> {
         unreachable!()
     }
 }
@@ -297,9 +297,9 @@ fn a_drive_that_forgot_everybody_is_trusted_again_once_raft_knows_that_nobody_fe
     }
 }
 
-/// What was registered is in the next report, whether the command was answered or not.
+/// What was registered is in the next report, whether the command completed or not.
 #[test]
-fn raft_is_asked_of_a_registration_whose_answer_was_not_heard() {
+fn raft_is_asked_of_a_registration_whose_completion_was_lost() {
     let scene = Scene::new();
     scene.pass(500);
     scene.drive.lost_reservation.set(true);
@@ -315,7 +315,7 @@ fn raft_is_asked_of_a_registration_whose_answer_was_not_heard() {
 }
 
 #[test]
-fn what_a_forgotten_drive_answers_counts_for_nothing() {
+fn what_a_forgotten_drive_returns_counts_for_nothing() {
     let scene = Scene::new();
     scene.pass(500);
     // A look at it is under way, and would not find the registration.
@@ -372,7 +372,7 @@ fn a_victim_that_would_be_back_after_a_restart_is_not_fenced() {
 }
 
 #[test]
-fn a_drive_that_does_not_answer_within_half_a_second_is_not_fenced() {
+fn a_drive_that_does_not_respond_within_half_a_second_is_not_fenced() {
     let scene = Scene::new();
     scene.pass(500);
     scene.drive.hangs.replace(true);

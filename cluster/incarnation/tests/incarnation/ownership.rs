@@ -13,7 +13,7 @@ use weft_block::memory::MemoryDrive;
 use weft_block::{BlockDevice as _, Device, Durability, Io};
 use weft_incarnation::bounds::Bounds;
 use weft_incarnation::fabric::{Fabric, IncarnationIdentity};
-use weft_incarnation::metadata::{Answer, Metadata, MetadataError};
+use weft_incarnation::metadata::{Metadata, MetadataError, ReplyFuture};
 use weft_incarnation::ownership::{Observer, Ownership, Parts};
 use weft_incarnation::published::Published;
 use weft_incarnation::reach::{FenceError, Reach, ReservationKey, ReservationReport};
@@ -46,7 +46,7 @@ const NODE_LOG_BYTES: u64 = 128 << 10;
 struct Service {
     state: Rc<RefCell<ClusterState>>,
     map: Rc<Published<Arc<ClusterMap>>>,
-    loses_answers: Rc<Cell<bool>>,
+    loses_replies: Rc<Cell<bool>>,
     /// The service has no leader, so every proposal fails without a reply.
     is_headless: Rc<Cell<bool>>,
     /// Another proposer's command, which is applied just before the first proposal that matches the predicate.
@@ -70,7 +70,7 @@ impl Service {
     }
 }
 
-fn ready<T: 'static>(value: Result<T, MetadataError>) -> Answer<T> {
+fn ready<T: 'static>(value: Result<T, MetadataError>) -> ReplyFuture<T> {
     async move { value }.boxed_local()
 }
 
@@ -79,9 +79,9 @@ fn reply(reply: Reply) -> Result<Reply, MetadataError> {
 }
 
 impl Metadata for Service {
-    fn propose(&self, command: Command) -> Answer<Reply> {
+    fn propose(&self, command: Command) -> ReplyFuture<Reply> {
         if self.is_headless.get() {
-            return ready(Err(MetadataError::Unanswered("no leader".into())));
+            return ready(Err(MetadataError::NoReply("no leader".into())));
         }
         let before = self
             .meanwhile
@@ -90,16 +90,16 @@ impl Metadata for Service {
         if let Some((_, other)) = before {
             self.must(other);
         }
-        let answered = !(self.loses_answers.get() && matches!(command, Command::Handover { .. }));
+        let has_reply = !(self.loses_replies.get() && matches!(command, Command::Handover { .. }));
         let done = reply(self.apply(command));
-        ready(if answered {
+        ready(if has_reply {
             done
         } else {
-            Err(MetadataError::Unanswered("the answer was lost".into()))
+            Err(MetadataError::NoReply("the answer was lost".into()))
         })
     }
 
-    fn grant_bands(&self, request: BandRequest) -> Answer<Vec<Band>> {
+    fn grant_bands(&self, request: BandRequest) -> ReplyFuture<Vec<Band>> {
         let command = propose_bands(&self.state.borrow(), &request);
         let granted = command
             .map_err(MetadataError::Refused)
@@ -110,15 +110,15 @@ impl Metadata for Service {
         }))
     }
 
-    fn grant_replacement(&self, _request: ReplacementRequest) -> Answer<Replacement> {
-        ready(Err(MetadataError::Unanswered("nothing is rebuilt here".into())))
+    fn grant_replacement(&self, _request: ReplacementRequest) -> ReplyFuture<Replacement> {
+        ready(Err(MetadataError::NoReply("nothing is rebuilt here".into())))
     }
 
-    fn epoch_grant(&self, volume: VolumeId) -> Answer<Option<EpochGrant>> {
+    fn epoch_grant(&self, volume: VolumeId) -> ReplyFuture<Option<EpochGrant>> {
         ready(Ok(self.state.borrow().epoch_grant(volume, BandPage::ALL)))
     }
 
-    fn bands(&self, volume: VolumeId) -> Answer<Option<Vec<Band>>> {
+    fn bands(&self, volume: VolumeId) -> ReplyFuture<Option<Vec<Band>>> {
         ready(Ok(self.state.borrow().bands(volume, BandPage::ALL)))
     }
 }
@@ -145,12 +145,12 @@ impl Reach for Willing {
             in_force: true,
             registrants: vec![(HOST, KEY)],
         };
-        let answer = if self.cut.get() {
+        let reply = if self.cut.get() {
             Err(FenceError::Unreachable)
         } else {
             Ok(report)
         };
-        async move { answer }.boxed_local()
+        async move { reply }.boxed_local()
     }
 
     fn preempt_and_abort(&self, _own: ReservationKey, _victim: ReservationKey) -> Fenced<()> {
@@ -289,7 +289,7 @@ impl Scene {
         let service = Service {
             state: Rc::default(),
             map: Published::new(Arc::default()),
-            loses_answers: Rc::default(),
+            loses_replies: Rc::default(),
             is_headless: Rc::default(),
             meanwhile: Rc::default(),
         };
@@ -389,7 +389,7 @@ fn an_owner_that_hears_late_of_its_hand_over_still_serves_what_it_has_taken_over
     scene.follow();
     assert_eq!(scene.served(), Some(Epoch(1)));
 
-    service.loses_answers.set(true);
+    service.loses_replies.set(true);
     let to = Some(NodeId(2));
     service.must(Command::RequestMove { volume: VOLUME, to });
     scene.follow();
@@ -403,7 +403,7 @@ fn an_owner_that_hears_late_of_its_hand_over_still_serves_what_it_has_taken_over
     scene.follow();
     assert_eq!(scene.served(), Some(Epoch(3)));
 
-    service.loses_answers.set(false);
+    service.loses_replies.set(false);
     scene.pass();
     assert_eq!(
         scene.served(),

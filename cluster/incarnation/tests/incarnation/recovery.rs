@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use weft_block::label::scan_set;
 use weft_block::{BlockDevice as _, Durability};
 use weft_incarnation::directory::RaftDirectory;
-use weft_incarnation::metadata::{Answer, Metadata, MetadataError};
+use weft_incarnation::metadata::{Metadata, MetadataError, ReplyFuture};
 use weft_incarnation::recovery::{self, Choices, DeviceScanner, FoundDrive, Place, Plan, Survey, Verdict};
 use weft_incarnation::scan_sets;
 use weft_proto::band::{Band, ChunkSize, DriveClass, EpochGrant, Geometry, Replacement};
@@ -62,16 +62,16 @@ impl Service {
     }
 }
 
-fn ready<T: 'static>(result: Result<T, Refusal>) -> Answer<T> {
+fn ready<T: 'static>(result: Result<T, Refusal>) -> ReplyFuture<T> {
     std::future::ready(result.map_err(MetadataError::Refused)).boxed_local()
 }
 
 impl Metadata for Service {
-    fn propose(&self, command: Command) -> Answer<Reply> {
+    fn propose(&self, command: Command) -> ReplyFuture<Reply> {
         ready(self.apply(command))
     }
 
-    fn grant_bands(&self, request: BandRequest) -> Answer<Vec<Band>> {
+    fn grant_bands(&self, request: BandRequest) -> ReplyFuture<Vec<Band>> {
         let command = propose_bands(&self.0.borrow(), &request);
         ready(
             command
@@ -83,7 +83,7 @@ impl Metadata for Service {
         )
     }
 
-    fn grant_replacement(&self, request: ReplacementRequest) -> Answer<Replacement> {
+    fn grant_replacement(&self, request: ReplacementRequest) -> ReplyFuture<Replacement> {
         let command = propose_replacement(&self.0.borrow(), &request);
         ready(
             command
@@ -95,11 +95,11 @@ impl Metadata for Service {
         )
     }
 
-    fn epoch_grant(&self, volume: VolumeId) -> Answer<Option<EpochGrant>> {
+    fn epoch_grant(&self, volume: VolumeId) -> ReplyFuture<Option<EpochGrant>> {
         ready(Ok(self.0.borrow().epoch_grant(volume, BandPage::ALL)))
     }
 
-    fn bands(&self, volume: VolumeId) -> Answer<Option<Vec<Band>>> {
+    fn bands(&self, volume: VolumeId) -> ReplyFuture<Option<Vec<Band>>> {
         ready(Ok(self.0.borrow().bands(volume, BandPage::ALL)))
     }
 }

@@ -31,7 +31,7 @@ pub(super) struct VerbsEndpoint {
     id: ConnectionId,
     /// The RDMA Reads that the peer serves at once.
     peer_reads_max: u8,
-    /// For a connection request that has not been answered: the private data that rejects the request at the drop.
+    /// For a connection request without a reply: the private data that rejects the request at the drop.
     rejection: Option<Vec<u8>>,
     attributes: DeviceAttr,
     /// These three are null until `open` has created them.

@@ -28,7 +28,7 @@ pub(super) struct VerbsListener {
     library: &'static Library,
     address: SocketAddr,
     state: State,
-    /// The private data that rejects a request which the caller has not answered.
+    /// The private data that rejects a request which the caller has not replied to.
     rejection: Vec<u8>,
 }
 

@@ -295,7 +295,7 @@ mod tests {
             .with_bucket_name("b")
             .with_access_key_id("id")
             .with_secret_access_key("secret");
-        let answer = move |(status, code): &(u16, &str)| {
+        let respond = move |(status, code): &(u16, &str)| {
             let mut client = BufReader::new(listener.accept().unwrap().0);
             let lines = client.by_ref().lines().map(Result::unwrap);
             let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
@@ -315,7 +315,7 @@ mod tests {
             client.get_mut().write_all(reply.as_bytes()).unwrap();
             head[0].split(' ').next().unwrap().to_owned()
         };
-        let server = std::thread::spawn(move || replies.iter().map(answer).collect());
+        let server = std::thread::spawn(move || replies.iter().map(respond).collect());
         (Bucket::new(builder, Path::default()).unwrap(), server)
     }
 

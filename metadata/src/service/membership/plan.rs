@@ -23,7 +23,7 @@ pub(super) enum Change {
 ///
 /// - Members come as learners first and vote when they have caught up, so that no vote depends on one that has nothing
 ///   yet.
-/// - A majority of the new voters answers now. Else the change would stop everything until the others are back.
+/// - A majority of the new voters responds now. Else the change would stop everything until the others are back.
 /// - A leader that loses its vote passes the leadership on: first if a voter stays, otherwise afterwards.
 pub(super) fn next_change(map: &ClusterMap, members: &Members) -> Option<Change> {
     let target = usize::from(map.cluster.as_ref()?.settings.voters);
@@ -48,8 +48,8 @@ pub(super) fn next_change(map: &ClusterMap, members: &Members) -> Option<Change>
     if let Some(first) = added.clone().find(|member| !members.learners.contains(member)) {
         return Some(Change::AddLearner(*first, nodes[first].control_address.clone()));
     }
-    let answering = voters.intersection(&members.ready).count();
-    let can_decide = answering * 2 > voters.len() && added.all(|member| members.ready.contains(member));
+    let responsive = voters.intersection(&members.ready).count();
+    let can_decide = responsive * 2 > voters.len() && added.all(|member| members.ready.contains(member));
     (voters != members.voters && can_decide).then_some(Change::Voters(voters))
 }
 
@@ -164,7 +164,7 @@ impl<'a> Choice<'a> {
         }
     }
 
-    /// Moves one vote from a crowded rack to an emptier one, if nothing else is to be changed and all voters answer.
+    /// Moves one vote from a crowded rack to an emptier one, if nothing else is to be changed and all voters respond.
     fn spread_over_racks(&mut self) {
         let Members {
             leader,

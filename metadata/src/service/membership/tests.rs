@@ -82,7 +82,7 @@ impl Group {
         next_change(&self.state.map, &self.members)
     }
 
-    /// Takes all steps, learners catching up at once, and answers them.
+    /// Takes all steps, learners catching up at once, and returns them.
     fn settle(&mut self) -> Vec<Change> {
         let mut steps = Vec::new();
         while let Some(change) = self.next() {
@@ -239,7 +239,7 @@ fn voters_go_down_and_up_again_without_a_change_of_leader() {
 }
 
 #[test]
-fn voters_that_do_not_answer_are_demoted_first() {
+fn voters_that_do_not_respond_are_demoted_first() {
     let mut group = Group::new(5, 3, 1..=5);
     group.stop(2);
     group.stop(3);
@@ -340,7 +340,7 @@ fn a_node_in_maintenance_keeps_its_vote() {
 
 /// Every combination of four states on five nodes, from and to every number of voters.
 #[test]
-fn every_change_keeps_a_majority_that_answers_and_comes_to_an_end() {
+fn every_change_keeps_a_majority_that_responds_and_comes_to_an_end() {
     for (before, target) in [1, 3, 5]
         .into_iter()
         .flat_map(|before| [1, 3, 5].map(|target| (before, target)))
@@ -358,9 +358,9 @@ fn every_change_keeps_a_majority_that_answers_and_comes_to_an_end() {
             }
             for step in group.settle() {
                 if let Change::Voters(voters) = step {
-                    let answering = voters.intersection(&group.members.ready).count();
+                    let responsive = voters.intersection(&group.members.ready).count();
                     assert!(
-                        2 * answering > voters.len(),
+                        2 * responsive > voters.len(),
                         "{before} to {target}, states {states}"
                     );
                 }

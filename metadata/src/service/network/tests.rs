@@ -14,16 +14,16 @@ use super::*;
 use crate::service::incoming;
 use crate::store::StateMachine;
 
-/// For a request that is to be answered.
+/// For a request that is to get a reply.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Answers each request with its own vote.
+/// Replies to each request with its own vote.
 #[derive(Clone, Default)]
 struct Echo {
     streams: Arc<AtomicUsize>,
-    /// Ends each stream behind so many answers, as a member does that is started again.
-    answers_of_a_stream: Option<usize>,
-    /// A request of this term is answered once the test says so.
+    /// Ends each stream behind so many replies, as a member does that is started again.
+    replies_per_stream: Option<usize>,
+    /// A request of this term gets its reply once the test says so.
     late: Option<(u64, watch::Receiver<bool>)>,
 }
 
@@ -47,7 +47,7 @@ impl Raft for Echo {
     ) -> Result<Response<Self::AppendEntriesStream>, Status> {
         self.streams.fetch_add(1, Ordering::Relaxed);
         let late = self.late.clone();
-        let answers = requests.into_inner().then(move |request| {
+        let replies = requests.into_inner().then(move |request| {
             let late = late.clone();
             async move {
                 let request = AppendEntriesRequest::try_from(read::<AppendRequest>(&request?)?).unwrap();
@@ -58,8 +58,8 @@ impl Raft for Echo {
                 Ok(sealed(Level(0), &AppendReply::HigherVote(request.vote.into())))
             }
         });
-        let answers_of_a_stream = self.answers_of_a_stream.unwrap_or(usize::MAX);
-        Ok(Response::new(answers.take(answers_of_a_stream).boxed()))
+        let replies_per_stream = self.replies_per_stream.unwrap_or(usize::MAX);
+        Ok(Response::new(replies.take(replies_per_stream).boxed()))
     }
 
     async fn vote(&self, _: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
@@ -104,7 +104,7 @@ async fn peer(member: Echo) -> (Peer, tempfile::TempDir) {
     (peer, directory)
 }
 
-/// Sends a request of this term; answers whether the answer is its own.
+/// Sends a request of this term; returns whether the reply is its own.
 async fn call(peer: &mut Peer, term: u64, limit: Duration) -> Result<bool, RPCError<TypeConfig>> {
     let request = AppendEntriesRequest {
         vote: Vote::new(term, 1),
@@ -112,8 +112,8 @@ async fn call(peer: &mut Peer, term: u64, limit: Duration) -> Result<bool, RPCEr
         entries: Vec::new(),
         leader_commit: None,
     };
-    let answer = peer.append_entries(request, RPCOption::new(limit)).await?;
-    Ok(answer == Err(HigherVote(Vote::new(term, 1))))
+    let reply = peer.append_entries(request, RPCOption::new(limit)).await?;
+    Ok(reply == Err(HigherVote(Vote::new(term, 1))))
 }
 
 #[tokio::test]
@@ -142,7 +142,7 @@ async fn whoever_calls_seldom_leaves_no_stream_open() {
 #[tokio::test]
 async fn a_stream_that_has_ended_is_replaced_and_nobody_is_told() {
     let member = Echo {
-        answers_of_a_stream: Some(3),
+        replies_per_stream: Some(3),
         ..Echo::default()
     };
     let streams = Arc::clone(&member.streams);
@@ -154,7 +154,7 @@ async fn a_stream_that_has_ended_is_replaced_and_nobody_is_told() {
 }
 
 #[tokio::test]
-async fn an_answer_that_comes_too_late_is_nobody_elses() {
+async fn a_reply_that_comes_too_late_is_nobody_elses() {
     let (now, watched) = watch::channel(false);
     let member = Echo {
         late: Some((2, watched)),

@@ -103,7 +103,7 @@ impl Certificates {
         }
         self.sign_own_if_expired();
         let issuer = self.issuer.borrow().clone();
-        super::rescue::answer_request(&self.store, issuer).await?;
+        super::rescue::serve_request(&self.store, issuer).await?;
         // An expired certificate keeps the map from arriving.
         if summary.is_none_or(|summary| summary.version > known) || self.is_expired() {
             let trust = self

@@ -24,7 +24,7 @@ const STEPS_MAX: usize = 8;
 /// Each check on the data thread ends sooner, unless the thread hangs.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How many probes an agent in no cluster answers at once, and how long each may take.
+/// How many probes an agent in no cluster serves at once, and how long each may take.
 const PROBES_MAX: usize = 64;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -122,9 +122,9 @@ impl Examiner {
     }
 }
 
-/// Answers probes on the data addresses of an agent that is in no cluster. Shut the tasks down before the data plane takes the
+/// Replies to probes on the data addresses of an agent that is in no cluster. Shut the tasks down before the data plane takes the
 /// addresses.
-pub(super) fn answer_probes(config: &Config, nvme: &TcpListener) -> JoinSet<()> {
+pub(super) fn reply_to_probes(config: &Config, nvme: &TcpListener) -> JoinSet<()> {
     let own = config.fabric.listen.iter().map(TcpListener::bind);
     let mut tasks = JoinSet::new();
     // A doctor reports an address that cannot be bound as refused.
@@ -133,21 +133,21 @@ pub(super) fn answer_probes(config: &Config, nvme: &TcpListener) -> JoinSet<()> 
             .set_nonblocking(true)
             .and_then(|()| tokio::net::TcpListener::from_std(listener))
         {
-            tasks.spawn(answer_on(listener));
+            tasks.spawn(reply_on(listener));
         }
     }
     tasks
 }
 
-async fn answer_on(listener: tokio::net::TcpListener) {
+async fn reply_on(listener: tokio::net::TcpListener) {
     let accepted = futures_util::stream::poll_fn(|cx| listener.poll_accept(cx).map(Some));
-    let answer = |accepted: std::io::Result<(tokio::net::TcpStream, _)>| async move {
+    let respond = |accepted: std::io::Result<(tokio::net::TcpStream, _)>| async move {
         match accepted {
             Ok((mut socket, _)) => {
-                drop(tokio::time::timeout(PROBE_TIMEOUT, weft_transport::probe::answer(&mut socket)).await)
+                drop(tokio::time::timeout(PROBE_TIMEOUT, weft_transport::probe::reply(&mut socket)).await)
             }
             Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
         }
     };
-    accepted.for_each_concurrent(PROBES_MAX, answer).await;
+    accepted.for_each_concurrent(PROBES_MAX, respond).await;
 }

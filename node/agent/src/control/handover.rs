@@ -187,14 +187,14 @@ mod tests {
 
     use super::*;
 
-    /// Runs [`pass_on`] with these answers about the available nodes, of which only `alive` accepts a transfer. Returns the
+    /// Runs [`pass_on`] with these replies about the available nodes, of which only `alive` accepts a transfer. Returns the
     /// new leader and each offer.
-    async fn offers(answers: &[&[u32]], alive: u32) -> (Option<NodeId>, Vec<Vec<u32>>) {
-        let answers = RefCell::new(answers.iter());
+    async fn offers(replies: &[&[u32]], alive: u32) -> (Option<NodeId>, Vec<Vec<u32>>) {
+        let replies = RefCell::new(replies.iter());
         let offers = RefCell::new(Vec::new());
         let available = || {
             ready(
-                answers
+                replies
                     .borrow_mut()
                     .next()
                     .unwrap()

@@ -47,7 +47,7 @@ impl Prober {
         let peers: Vec<&Node> = peers.take(PEERS_MAX).map(|(_, peer)| peer).collect();
         self.round += 1;
         let probes = peers.iter().map(|peer| {
-            let is_due = !drives_answer(map, report, peer.id) || self.is_due(peer.id, peer.incarnation);
+            let is_due = !drives_respond(map, report, peer.id) || self.is_due(peer.id, peer.incarnation);
             async move {
                 if is_due {
                     probe_node(own, peer, limit).await
@@ -73,7 +73,7 @@ impl Prober {
         links
     }
 
-    /// Whether this round probes a `peer` whose drives answer: the peer is new or had a fault, or its turn has come.
+    /// Whether this round probes a `peer` whose drives respond: the peer is new or had a fault, or its turn has come.
     fn is_due(&self, peer: NodeId, incarnation: Option<IncarnationId>) -> bool {
         let last = self.last.get(&peer);
         let was_healthy = last.is_some_and(|(then, faults)| *then == incarnation && faults.is_empty());
@@ -81,8 +81,8 @@ impl Prober {
     }
 }
 
-/// Whether the agent of `report` checks its registration on drives of `peer`, and all these drives answer.
-fn drives_answer(map: &ClusterMap, report: &AgentReport, peer: NodeId) -> bool {
+/// Whether the agent of `report` checks its registration on drives of `peer`, and all these drives respond.
+fn drives_respond(map: &ClusterMap, report: &AgentReport, peer: NodeId) -> bool {
     let drives = map
         .drives
         .values()
@@ -157,7 +157,7 @@ pub(crate) async fn connect(address: &str, limit: Duration) -> Result<TcpStream,
     }
 }
 
-/// Sends a long probe, and a short one if that gets no answer.
+/// Sends a long probe, and a short one if that gets no reply.
 pub(crate) async fn diagnose(address: &str, limit: Duration) -> Result<(), Symptom> {
     for (is_long, verdict) in [(true, Ok(())), (false, Err(Symptom::LargeFramesLost))] {
         let mut socket = connect(address, limit).await?;
@@ -183,7 +183,7 @@ mod tests {
             let mut held = Vec::new();
             while let Ok((mut socket, _)) = listener.accept().await {
                 if socket.peek(&mut [0; 9000]).await.unwrap() <= bytes_max {
-                    assert!(probe::answer(&mut socket).await.unwrap());
+                    assert!(probe::reply(&mut socket).await.unwrap());
                 }
                 held.push(socket);
             }

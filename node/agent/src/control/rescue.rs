@@ -35,7 +35,7 @@ struct Reply {
 }
 
 /// The agent's part. `issuer` is `None` while its metadata service is down.
-pub(super) async fn answer_request(store: &KeyStore, issuer: Option<Issuer>) -> anyhow::Result<()> {
+pub(super) async fn serve_request(store: &KeyStore, issuer: Option<Issuer>) -> anyhow::Result<()> {
     let request = store.with(|store| {
         let path = store.path(REQUEST_FILE);
         let request = state_file::read::<Request>(&path);

@@ -1,7 +1,7 @@
 //! The incarnation's [`Metadata`] dependency, implemented over gRPC.
 
 use futures_util::FutureExt as _;
-use weft_incarnation::metadata::{Answer, ClusterLoad, Metadata, MetadataError};
+use weft_incarnation::metadata::{ClusterLoad, Metadata, MetadataError, ReplyFuture};
 use weft_metadata::DriveUsage;
 use weft_metadata::client::{ClientError, MetadataClient};
 use weft_proto::band::{Band, EpochGrant, Replacement};
@@ -15,7 +15,7 @@ use weft_state::{Command, Reply};
 pub(crate) struct GrpcMetadata(pub(crate) MetadataClient);
 
 impl GrpcMetadata {
-    fn call<T, F>(&self, request: impl FnOnce(MetadataClient) -> F) -> Answer<T>
+    fn call<T, F>(&self, request: impl FnOnce(MetadataClient) -> F) -> ReplyFuture<T>
     where
         F: Future<Output = Result<T, ClientError>> + 'static,
     {
@@ -27,32 +27,32 @@ impl GrpcMetadata {
 fn metadata_error(error: ClientError) -> MetadataError {
     match error {
         ClientError::Refused(refusal) => MetadataError::Refused(refusal),
-        error => MetadataError::Unanswered(error.to_string()),
+        error => MetadataError::NoReply(error.to_string()),
     }
 }
 
 impl Metadata for GrpcMetadata {
-    fn propose(&self, command: Command) -> Answer<Reply> {
+    fn propose(&self, command: Command) -> ReplyFuture<Reply> {
         self.call(|client| async move { client.propose(command).await })
     }
 
-    fn grant_bands(&self, request: BandRequest) -> Answer<Vec<Band>> {
+    fn grant_bands(&self, request: BandRequest) -> ReplyFuture<Vec<Band>> {
         self.call(|client| async move { client.grant_bands(request).await })
     }
 
-    fn grant_replacement(&self, request: ReplacementRequest) -> Answer<Replacement> {
+    fn grant_replacement(&self, request: ReplacementRequest) -> ReplyFuture<Replacement> {
         self.call(|client| async move { client.grant_replacement(request).await })
     }
 
-    fn epoch_grant(&self, volume: VolumeId) -> Answer<Option<EpochGrant>> {
+    fn epoch_grant(&self, volume: VolumeId) -> ReplyFuture<Option<EpochGrant>> {
         self.call(|client| async move { client.epoch_grant(volume).await })
     }
 
-    fn bands(&self, volume: VolumeId) -> Answer<Option<Vec<Band>>> {
+    fn bands(&self, volume: VolumeId) -> ReplyFuture<Option<Vec<Band>>> {
         self.call(|client| async move { client.bands(volume).await })
     }
 
-    fn load(&self) -> Answer<ClusterLoad> {
+    fn load(&self) -> ReplyFuture<ClusterLoad> {
         self.call(|client| async move {
             let status = client.status().await?;
             let fill = |usage: &DriveUsage| DriveFill {
@@ -71,7 +71,7 @@ impl Metadata for GrpcMetadata {
         })
     }
 
-    fn quarantined(&self, incarnation: IncarnationId) -> Answer<Vec<QuarantinedChunk>> {
+    fn quarantined(&self, incarnation: IncarnationId) -> ReplyFuture<Vec<QuarantinedChunk>> {
         self.call(|client| async move { client.quarantined(incarnation).await })
     }
 }

@@ -146,7 +146,7 @@ impl SecretCache {
         Some(Group::from_id(id).unwrap_or(Group::Ffdhe8192))
     }
 
-    /// Returns the map from which this cache answers.
+    /// Returns the map that this cache serves.
     pub(crate) fn map(&self) -> Arc<ClusterMap> {
         self.map.borrow().clone()
     }

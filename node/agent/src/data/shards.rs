@@ -93,7 +93,7 @@ impl Shards {
         while missed < STUCK_INTERVALS {
             let mut interval = std::pin::pin!(tokio::time::sleep(STUCK_INTERVAL));
             missed = tokio::select! {
-                answers = self.ask_others(|_| ()) => if answers.len() == self.others().len() { 0 } else { missed + 1 },
+                replies = self.ask_others(|_| ()) => if replies.len() == self.others().len() { 0 } else { missed + 1 },
                 () = &mut interval => missed + 1,
             };
             interval.await;

@@ -85,7 +85,7 @@ mod tests {
         write().await.unwrap_err();
         assert!(!watched.in_doubt.get());
 
-        faults.next(Ops::WRITE, 1, Fault::AnswerUnknown);
+        faults.next(Ops::WRITE, 1, Fault::OutcomeUnknown);
         write().await.unwrap_err();
         write().await.unwrap();
         assert!(watched.in_doubt.take(), "a later success proves nothing");

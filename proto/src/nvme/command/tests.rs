@@ -180,7 +180,7 @@ fn identify_and_features_read_as_written() {
 }
 
 #[test]
-fn unknown_opcodes_are_answered_with_a_status() {
+fn unknown_opcodes_complete_with_a_status() {
     assert_eq!(
         AdminCommand::parse(&entry(0x80, 0, [[0; 4]; 3])),
         Err(Status::INVALID_OPCODE.dnr())
@@ -192,7 +192,7 @@ fn unknown_opcodes_are_answered_with_a_status() {
 }
 
 #[test]
-fn every_opcode_with_every_low_byte_parses_or_answers() {
+fn every_opcode_with_every_low_byte_parses_or_gets_a_status() {
     // Cheap totality: no value of opcode or of the first dword byte panics.
     for opcode in 0..=255 {
         for byte in 0..=255 {

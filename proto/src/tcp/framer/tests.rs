@@ -267,7 +267,7 @@ fn digests_are_checked_where_the_specification_puts_them() {
             fei: digest
         }
     );
-    // The answer stays, and the TermReq can repeat the header.
+    // The error stays, and the TermReq can repeat the header.
     assert_eq!(host.next_pdu(), Err(error));
     assert_eq!(host.offending(), &bytes[..24]);
 }
@@ -383,7 +383,7 @@ fn framing_does_not_depend_on_where_the_stream_is_split() {
     }
 }
 
-/// Whatever bytes come, the framer answers and keeps within its bounds; a small generator instead of a dependency.
+/// Whatever bytes come, the framer returns and keeps within its bounds; a small generator instead of a dependency.
 #[test]
 fn arbitrary_bytes_never_panic() {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;

@@ -159,7 +159,7 @@ impl Operation {
         }
     }
 
-    /// The form for a worker thread: waits for the kernel, and answers as a completion would. It must not clone, cut or
+    /// The form for a worker thread: waits for the kernel, and returns as a completion would. It must not clone, cut or
     /// drop its bytes or its file: their own thread may be counting them meanwhile.
     pub(super) fn run(&mut self) -> Result<usize, Errno> {
         let (file, offset) = (self.file.as_fd(), self.offset);

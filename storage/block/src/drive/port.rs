@@ -27,7 +27,7 @@ use super::threads::Threads;
 use crate::BlockError;
 use crate::batch::recent;
 use crate::metrics::{DriveMetrics, Op};
-use crate::reply::{self, Answer, Reply};
+use crate::reply::{self, Receiver, Reply};
 
 /// How an operation ends: with the bytes of a read, and none of anything else.
 pub(super) type Outcome = Result<Bytes, BlockError>;
@@ -43,7 +43,7 @@ pub(super) struct Ticket {
 }
 
 impl Ticket {
-    /// Takes the kernel's answer in, and starts the rest of the operation or the next one.
+    /// Takes the kernel's result in, and starts the rest of the operation or the next one.
     pub(super) fn finish(self, operation: Operation, result: Result<usize, rustix::io::Errno>) {
         let port = self.port.clone();
         port.finish(self, operation, result);
@@ -103,8 +103,8 @@ impl Port {
         asked: Asked,
         op: Op,
         bytes: u64,
-    ) -> Answer<Outcome> {
-        let (reply, answer) = reply::channel(Err(BlockError::Unknown));
+    ) -> Receiver<Outcome> {
+        let (reply, receiver) = reply::channel(Err(BlockError::Unknown));
         let ticket = Ticket {
             port: self.clone(),
             reply,
@@ -115,7 +115,7 @@ impl Port {
         };
         self.waiting.borrow_mut().push_back((ticket, operation));
         self.pump();
-        answer
+        receiver
     }
 
     /// Waits until nothing is in flight or waiting.
@@ -152,13 +152,13 @@ impl Port {
             };
             // A drive that went while this one waited gets no more work.
             if let Err(gone) = self.check() {
-                self.answer(ticket, Err(gone));
+                self.complete(ticket, Err(gone));
                 continue;
             }
             match self.submit(ticket, operation) {
                 Ok(()) => self.in_flight.set(self.in_flight.get() + 1),
                 // The runtime of this thread is ending. Nothing was done.
-                Err(ticket) => self.answer(*ticket, Err(BlockError::NotReady)),
+                Err(ticket) => self.complete(*ticket, Err(BlockError::NotReady)),
             }
         }
         self.metrics.in_flight(self.in_flight.get());
@@ -180,7 +180,7 @@ impl Port {
         mut operation: Operation,
         result: Result<usize, rustix::io::Errno>,
     ) {
-        let (ticket, answer) = match operation.advance(result, self.align) {
+        let (ticket, outcome) = match operation.advance(result, self.align) {
             Step::Done => (ticket, Ok(operation.into_bytes())),
             // Keeps its place in the queue.
             Step::Again => match self.submit(ticket, operation) {
@@ -209,14 +209,14 @@ impl Port {
             }
         };
         self.in_flight.set(self.in_flight.get() - 1);
-        self.answer(ticket, answer);
+        self.complete(ticket, outcome);
         self.pump();
     }
 
-    fn answer(&self, ticket: Ticket, answer: Outcome) {
+    fn complete(&self, ticket: Ticket, outcome: Outcome) {
         let elapsed = ticket.started.elapsed();
         self.metrics
-            .record(ticket.op, ticket.bytes, elapsed, answer.is_ok());
-        ticket.reply.complete(answer);
+            .record(ticket.op, ticket.bytes, elapsed, outcome.is_ok());
+        ticket.reply.complete(outcome);
     }
 }

@@ -216,7 +216,7 @@ fn not_allowed(reason: String) -> io::Error {
 /// The size of a block device as it is now: none, for one that was pulled.
 ///
 /// Not by seeking to its end: that waits for everybody who reads the device through the page cache, and so for a medium
-/// that does not answer them.
+/// that does not complete them.
 pub(super) fn device_bytes(device: &OwnedFd) -> Result<u64, Errno> {
     // SAFETY: the operand of this number is one 64-bit integer, only written.
     unsafe { ioctl(device, Getter::<BLKGETSIZE64, u64>::new()) }

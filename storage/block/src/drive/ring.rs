@@ -34,7 +34,7 @@ use super::operation::{IoVec, Operation};
 use super::port::Ticket;
 use super::registered::Registered;
 use crate::jobs::{self, Job, Kind, Loan};
-use crate::polling::note_answer;
+use crate::polling::note_reply;
 
 /// The size of the submission queue, and so the most operations that one system call submits. Further operations take
 /// further calls.
@@ -371,7 +371,7 @@ impl Future for Driver {
                     // Clear the readiness before reaping, so that a completion that arrives meanwhile makes the descriptor
                     // readable again.
                     ready.clear_ready();
-                    note_answer();
+                    note_reply();
                     ring.reap();
                 }
                 // The runtime is shutting down, and drops this task next.

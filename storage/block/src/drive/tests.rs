@@ -264,7 +264,7 @@ fn a_thread_can_run_one_runtime_after_another() {
         drive.write(Lba(3), &block(9), Durability::Durable).await.unwrap();
         drive
     });
-    // A handle of the runtime that ended answers, and does nothing.
+    // A handle of the runtime that ended completes the operation, and does nothing.
     assert_eq!(run(old.read(range(3, 1))), Err(BlockError::NotReady));
     drop(old);
     run(async {

@@ -10,7 +10,7 @@ use rustix::ioctl::{Opcode, Setter, Updater, ioctl, opcode};
 use super::error::Asked;
 use super::operation::Action;
 use super::sysfs::queue_attribute;
-use super::{Drive, answered};
+use super::{Drive, completed};
 use crate::Io;
 use crate::metrics::Op;
 use crate::zoned::{Condition, Zone, ZoneAction, ZonedDevice};
@@ -130,7 +130,7 @@ impl ZonedDevice for Drive {
     fn manage(&self, action: ZoneAction, start: u64, bytes: u64) -> Io<()> {
         let freed = if action == ZoneAction::Reset { bytes } else { 0 };
         match self.0.port.check() {
-            Ok(()) => Io::running(answered(self.0.submit(
+            Ok(()) => Io::running(completed(self.0.submit(
                 start,
                 Action::Zone { action, bytes },
                 Asked::Discard,

@@ -287,7 +287,7 @@ impl Seat {
             let arrivals = polling::arrivals();
             yield_now().await;
             if polling::arrivals() == arrivals && self.run_jobs_of_others(&mut last) {
-                polling::note_answer();
+                polling::note_reply();
                 polls_until = Instant::now() + polling::SPAN_DEFAULT;
                 // The polling task starts in this iteration.
                 yield_now().await;

@@ -10,7 +10,7 @@ use rustix::net::{RecvFlags, recv};
 use tokio::io::{AsyncRead, ReadBuf};
 use weft_buffer::BytesMut;
 
-/// Appends to `buffer`, within its capacity, what `socket` has, and answers how many bytes: none at the end of the stream.
+/// Appends to `buffer`, within its capacity, what `socket` has, and returns how many bytes: none at the end of the stream.
 pub fn receive(
     socket: &mut (impl AsyncRead + Unpin),
     context: &mut Context<'_>,
@@ -34,7 +34,7 @@ pub(crate) fn receive_into(
     Poll::Ready(Ok(spare.filled().len()))
 }
 
-/// Appends to `buffer`, within its capacity, what `socket` receives in so many attempts, and answers whether there was
+/// Appends to `buffer`, within its capacity, what `socket` receives in so many attempts, and returns whether there was
 /// anything. The event queue would tell of it later: the kernel still works on an arrival when its bytes can be had. The
 /// end of the stream is left to the event queue.
 pub fn look(socket: impl AsFd, buffer: &mut BytesMut, attempts: usize) -> io::Result<bool> {

@@ -39,7 +39,7 @@ pub(crate) async fn wait_until_valid(core: &Rc<Core>) -> Result<(), VolumeError>
     loop {
         let changed = core.changed.changed();
         core.check_running()?;
-        if is_valid(core) || planted(Bug::AnswerWithoutLease) {
+        if is_valid(core) || planted(Bug::CompleteWithoutLease) {
             return Ok(());
         }
         core.changed_or_retry(changed).await;

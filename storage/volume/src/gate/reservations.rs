@@ -1,4 +1,4 @@
-//! Reservation commands. A change is committed, then enforced, then drained, then answered; one at a time.
+//! Reservation commands. A change is committed, then enforced, then drained, then completed; one at a time.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -22,7 +22,7 @@ use crate::entry::MapEntry;
 /// Leaves that are read at once: half a MiB.
 const LEAVES_AT_ONCE: usize = 128;
 
-/// A leaf that answers for some of the LBAs.
+/// A leaf that covers some of the LBAs.
 struct Needed {
     id: PageId,
     place: MapEntry,
@@ -124,7 +124,7 @@ pub(super) async fn apply_runs(
     Ok(())
 }
 
-/// Returns the leaves of `run` that answer for `lbas`, which ascend.
+/// Returns the leaves of `run` that cover `lbas`, which ascend.
 async fn find_leaves(run: &Run, pages: &Rc<Pages>, lbas: &[u64]) -> Result<Vec<Needed>, MapError> {
     let mut needed = Vec::new();
     let mut next = 0;

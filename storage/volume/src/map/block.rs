@@ -109,7 +109,7 @@ pub(crate) fn encode_table(identity: MapIdentity, id: PageId, part: &[u8]) -> By
     })
 }
 
-/// Checks a table block of a spilled root and answers its part of the body.
+/// Checks a table block of a spilled root and returns its part of the body.
 pub(crate) fn read_table(bytes: &Bytes, identity: MapIdentity, id: PageId) -> Result<Bytes, FormatError> {
     let count = check(bytes, identity, id)?;
     if count == 0 || count > PAGE_BODY_BYTES {
@@ -160,7 +160,7 @@ pub(super) fn version_of(bytes: &[u8]) -> u16 {
     PageHeader::ref_from_prefix(bytes).map_or(0, |(header, _)| header.version.get())
 }
 
-/// The one place where a map block is believed. Answers its count, not yet bounded.
+/// The one place where a map block is believed. Returns its count, not yet bounded.
 pub(super) fn check(bytes: &Bytes, identity: MapIdentity, id: PageId) -> Result<usize, FormatError> {
     let length = FormatError::Length {
         expected: BLOCK_BYTES,

@@ -2,7 +2,7 @@
 //!
 //! A checkpoint takes three steps: [`PageMap::freeze`] at the moment whose state the root will have,
 //! [`PageMap::write_frozen`] while new changes go on, and [`PageMap::snapshot`] for the root. An error in between costs
-//! nothing: what was frozen stays in memory, answers lookups, and is written by the next try.
+//! nothing: what was frozen stays in memory, serves lookups, and is written by the next try.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;

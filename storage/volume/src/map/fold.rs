@@ -27,7 +27,7 @@ fn parent(id: PageId) -> PageId {
 
 impl PageMap {
     /// Rewrites up to `blocks` index blocks, those with the most moved children first, if there are more than `keep`
-    /// moved blocks. Answers how many it rewrote. Not while a merge waits for its next step: it has read a part of its
+    /// moved blocks. Returns how many it rewrote. Not while a merge waits for its next step: it has read a part of its
     /// inputs' index already.
     pub(crate) async fn fold_moved(&self, blocks: usize, keep: usize) -> Result<usize, MapError> {
         let moved = self.pages.moved();

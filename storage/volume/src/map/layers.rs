@@ -60,7 +60,7 @@ pub(super) struct Layers {
     pub(super) tree: LayerTree,
     /// Those of the tree, and [`DISCARDED`].
     pub(super) all: BTreeMap<LayerNumber, Rc<Layer>>,
-    /// The top layer and its ancestors, which answer the hosts' reads.
+    /// The top layer and its ancestors, which serve the hosts' reads.
     pub(super) chain: Rc<[Rc<Layer>]>,
     /// The first sequence of the interval that is being written.
     top_first: Sequence,

@@ -13,7 +13,7 @@
 //! reference; codes of variable length would have to be read from a restart point). LBAs stand together, because a
 //! search reads little else.
 //!
-//! Promise: a leaf that was believed by [`Leaf::read`] answers every slot without another check.
+//! Promise: a leaf that was believed by [`Leaf::read`] yields every slot without another check.
 //! `docs/format/checkpoint.md` has the byte tables.
 
 use weft_buffer::Bytes;

@@ -85,7 +85,7 @@ impl PageMap {
         self.lookup_in(Scope::View(snapshot), range).await
     }
 
-    /// What the layer that has `sequence` says of `lba`. That version is live if and only if it is the answer. Returns
+    /// What the layer that has `sequence` says of `lba`. That version is live if and only if it is the result. Returns
     /// `None` if the layer was discarded.
     pub async fn lookup_beside(&self, lba: Lba, sequence: Sequence) -> Result<Option<Mapping>, MapError> {
         let cached = match self.current_layers().of(sequence) {

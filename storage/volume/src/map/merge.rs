@@ -66,7 +66,7 @@ impl Cursor {
         }
     }
 
-    /// Makes the next record current where there is one. Answers the number of blocks read for it.
+    /// Makes the next record current where there is one. Returns the number of blocks read for it.
     async fn fill(&mut self) -> Result<usize, MapError> {
         let before = self.leaves.read();
         while self.current.is_none() {
@@ -110,7 +110,7 @@ pub(crate) struct Merge {
     bottom: bool,
     /// The inputs belong to no layer any more.
     discards: bool,
-    /// The layer whose [`needs_merge`](super::tree::Node::needs_merge) this merge answers.
+    /// The layer whose [`needs_merge`](super::tree::Node::needs_merge) this merge meets.
     whole_of: Option<LayerNumber>,
     /// Ranges of zeroes below this sequence are dropped at the bottom.
     floor: Sequence,

@@ -124,7 +124,7 @@ impl RootHead {
         self.head.spilled.as_ref().map_or(&[], |spilled| &spilled.bands)
     }
 
-    /// Reads what the stripe does not hold, and answers the root.
+    /// Reads what the stripe does not hold, and returns the root.
     pub async fn load(self, store: &dyn PageStore) -> Result<Root, MapError> {
         let Some(spilled) = &self.head.spilled else {
             return root_format::decode_body(&self.head, &self.head.inline).map_err(MapError::Root);

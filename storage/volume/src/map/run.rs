@@ -2,7 +2,7 @@
 //!
 //! Every level of index blocks is full except for its last block, so a child's position follows from its
 //! parent's: child `slot` of the index block at `position` stands at `position` × 89 + `slot`. Records are
-//! disjoint and ascending over the whole run, so one leaf answers for an LBA.
+//! disjoint and ascending over the whole run, so one leaf covers an LBA.
 
 use std::rc::Rc;
 
@@ -65,24 +65,24 @@ impl RunDescriptor {
     }
 }
 
-/// The way from the top of a run to the leaf that answers for an LBA.
+/// The way from the top of a run to the leaf that covers an LBA.
 pub(crate) struct Descent {
     lba: u64,
     id: PageId,
     place: MapEntry,
     /// First LBA of the block that is needed, as far as is known.
     first: u64,
-    /// The leaf that will be found answers for LBAs below this.
+    /// The leaf that will be found covers LBAs below this.
     end: u64,
 }
 
 /// What a [`Descent`] needs or has found.
 pub(crate) enum Step {
-    /// The records of the block that was given are the answer up to `end`, exclusive.
+    /// The records of the block that was given are the result up to `end`, exclusive.
     Leaf {
         /// No record of the leaf is of a lower LBA.
         first: u64,
-        /// First LBA that another leaf answers for.
+        /// First LBA that another leaf covers.
         end: u64,
     },
     /// One level down.
@@ -255,7 +255,7 @@ fn first_past<A: Ascending + ?Sized>(lbas: &A, lba: u64, first: u64, end: u64) -
     low
 }
 
-/// Takes the block that `descent` needs, and offers what it knows from `lba` on. Answers up to where, exclusive, that is all
+/// Takes the block that `descent` needs, and offers what it knows from `lba` on. Returns up to where, exclusive, that is all
 /// the run has; `None` when another block is needed first.
 fn step(
     descent: &mut Descent,

@@ -1,7 +1,7 @@
 //! Which version of a block wins.
 //!
 //! A lookup asks sources from the newest (the delta) to the oldest (the bottom run). The highest sequence
-//! wins, and of equal sequences the newest source, because that is the newer copy. An answer is *settled*
+//! wins, and of equal sequences the newest source, because that is the newer copy. A result is *settled*
 //! when no older source can have a higher sequence, and ends the search: writes are settled when they are inserted,
 //! so only what a recovery replays in any order, and what was in flight across a freeze, is compared with older runs.
 
@@ -140,7 +140,7 @@ impl<'a> Slots<'a> {
         self.slots.iter().all(Slot::is_settled)
     }
 
-    /// Ends the search for all LBAs that have an answer, because the next source is of a lower layer. Returns whether all
+    /// Ends the search for all LBAs that have a result, because the next source is of a lower layer. Returns whether all
     /// have one.
     #[inline]
     pub(crate) fn settle_found(&mut self) -> bool {

@@ -1,7 +1,7 @@
 //! Which of many entries memory knows to be superseded: what compaction asks of a victim's blocks, of which most are.
 //!
 //! A lookup of each would go down every run from its top. Here the entries come in the order of their LBAs, and each
-//! run is gone through once, with the leaf of the last answer at hand: a band's blocks are several in each leaf unless
+//! run is gone through once, with the leaf of the last result at hand: a band's blocks are several in each leaf unless
 //! its volume is much larger than its bands.
 //!
 //! Promise: what is said to be superseded is, for ever, because versions only rise. What is not said to be may be
@@ -91,7 +91,7 @@ impl PageMap {
 struct Sweep<'a> {
     run: &'a RunDescriptor,
     pages: &'a Pages,
-    /// The leaf that answers for LBAs below `end`, and its first LBA; without one nobody does.
+    /// The leaf that covers LBAs below `end`, and its first LBA; without one nobody does.
     leaf: Option<(Leaf, u64)>,
     end: u64,
 }
@@ -116,7 +116,7 @@ impl<'a> Sweep<'a> {
     }
 
     fn descend(&mut self, lba: u64) {
-        // A damaged block answers for nothing but this LBA.
+        // A damaged block covers nothing but this LBA.
         (self.leaf, self.end) = (None, lba + 1);
         let mut descent = Descent::new(self.run, lba);
         while let Some(page) = self.pages.cached(descent.needs().0) {

@@ -1,6 +1,6 @@
-//! The way to the metadata service: calls that are committed at one point of virtual time and answered at a later one.
+//! The way to the metadata service: calls that are committed at one point of virtual time and replied to at a later one.
 //!
-//! A call can be answered [`DirectoryError::Unavailable`] before or after it was committed, and a crashed caller's call
+//! A call can return [`DirectoryError::Unavailable`] before or after it was committed, and a crashed caller's call
 //! can still be committed later.
 
 use std::rc::{Rc, Weak};
@@ -10,7 +10,7 @@ use futures_util::future::LocalBoxFuture;
 use weft_proto::band::{Band, BandPurpose, ChunkSize, Replacement, RootUpdate, Tier};
 use weft_proto::id::{BandId, DriveId, Epoch, IncarnationId, StripeNumber, VolumeId};
 
-use super::answer::{Giver, answer};
+use super::lossy::{Giver, lossy_channel};
 use super::metadata::rebuilds::Column;
 use super::metadata::{Commit, Metadata};
 use super::world::{InFlight, World};
@@ -68,26 +68,26 @@ impl SimDirectory {
         let Some(world) = self.world.upgrade() else {
             return Box::pin(std::future::pending());
         };
-        let (giver, reply) = answer();
-        let (id, commit_at, answer_after, unavailable) = {
+        let (giver, reply) = lossy_channel();
+        let (id, commit_at, reply_after, unavailable) = {
             let mut guard = world.metadata.borrow_mut();
             let metadata = &mut *guard;
             let (low, high) = metadata.spec.latency_us;
             let commit_at = world
                 .now()
                 .after(Duration::from_micros(metadata.rng.between(low, high)));
-            let answer_after = Duration::from_micros(metadata.rng.between(low, high));
+            let reply_after = Duration::from_micros(metadata.rng.between(low, high));
             let one_in = metadata.spec.unavailable_one_in;
             let unavailable =
                 (one_in > 0 && metadata.rng.chance(1, one_in)).then(|| metadata.rng.chance(1, 2));
             let id = metadata.call_next;
             metadata.call_next += 1;
-            (id, commit_at, answer_after, unavailable)
+            (id, commit_at, reply_after, unavailable)
         };
         let caller = self.incarnation;
         let commit: Commit = Box::new(move |world: &Rc<World>| {
             let give = |world: &Rc<World>, giver: Giver<Result<T, DirectoryError>>, result| {
-                world.at(world.now().after(answer_after), Some(caller), move |_| {
+                world.at(world.now().after(reply_after), Some(caller), move |_| {
                     giver.give(result)
                 });
             };

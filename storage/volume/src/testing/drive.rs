@@ -39,7 +39,7 @@ use self::model::Model;
 pub use self::model::{Speed, Wear};
 pub use self::zones::ZoneCounts;
 use self::zones::{Effect, Pointers};
-use super::answer::{Giver, answer};
+use super::lossy::{Giver, lossy_channel};
 use super::rng::Rng;
 use super::world::{InFlight, Landed, World};
 use crate::seams::Timestamp;
@@ -443,7 +443,7 @@ impl SimDrive {
                 }
             }
         }
-        self.answer_fences();
+        self.complete_fences();
     }
 
     // Commands.
@@ -573,7 +573,7 @@ impl SimDrive {
             return self.settle_later(id, Duration::from_micros(self.spec.latency_us.1));
         }
         self.settle(id);
-        self.answer_fences();
+        self.complete_fences();
     }
 
     fn resume_overdue(&self) {
@@ -588,7 +588,7 @@ impl SimDrive {
         for id in ids {
             self.settle(id);
         }
-        self.answer_fences();
+        self.complete_fences();
     }
 
     /// Executes a command, and completes it.
@@ -725,7 +725,7 @@ impl SimDrive {
         if let Some(world) = self.world.upgrade() {
             super::monitor::write_sent(&world, sender, self, start, &blocks);
         }
-        let (giver, done) = answer();
+        let (giver, done) = lossy_channel();
         let kind = Kind::Write {
             start,
             blocks,

@@ -49,7 +49,7 @@ impl Lease for SimLease {
         let world = self.world.upgrade()?;
         let device = world.find_drive(drive)?;
         if device.health() != Health::Serving {
-            // The checks of a drive that answers nothing just stop; how long ago is not kept.
+            // The checks of a drive that completes nothing just stop; how long ago is not kept.
             return None;
         }
         let until = [self.expired_at.get(), device.fenced_at(self.incarnation)]

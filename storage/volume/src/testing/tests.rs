@@ -525,7 +525,7 @@ fn chunks_a_dead_owner_may_still_reach_are_not_granted_again() {
 }
 
 #[test]
-fn a_lost_answer_is_cured_by_the_same_request() {
+fn a_lost_reply_is_cured_by_the_same_request() {
     for seed in 0..20 {
         let world = volume(seed, 3);
         let (owner, band) = serve(&world, 0);

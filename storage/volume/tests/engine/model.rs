@@ -194,7 +194,7 @@ fn checkpoint(fabric: &Fabric, host: &Host, incarnation: weft_proto::id::Incarna
 }
 
 #[test]
-fn a_stopped_owner_that_wakes_after_its_takeover_changes_and_answers_nothing() {
+fn a_stopped_owner_that_wakes_after_its_takeover_changes_and_completes_nothing() {
     for (seed, k, m) in cases(0..8) {
         let fabric = Fabric::new(seed, Spec::new(k, m, u32::from(k + m) + 1));
         let mut rng = Rng::new(seed).fork(99);

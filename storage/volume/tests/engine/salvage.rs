@@ -411,7 +411,7 @@ fn without_its_map(caches_written: bool) -> Scene {
 }
 
 #[test]
-fn a_lost_map_block_loses_all_that_it_covers_unless_a_newer_record_answers() {
+fn a_lost_map_block_loses_all_that_it_covers_unless_a_newer_record_exists() {
     let mut scene = without_its_map(false);
     let expected = [range(0, 100), range(110, 90), range(210, BLOCKS - 210)];
     assert_eq!(scene.loss().lost.ranges, expected);

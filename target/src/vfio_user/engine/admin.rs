@@ -11,7 +11,7 @@ use weft_proto::nvme::queue::{CreateQueue, QueueCommand};
 use weft_proto::nvme::status::Status;
 
 use super::{Done, Engine, Execution, Shadow, Ticket};
-use crate::controller::{AdminAnswer, IoRequest};
+use crate::controller::{AdminOutcome, IoRequest};
 use crate::guest::memory::GuestMemory;
 use crate::metrics::{self, Op};
 use crate::request::{Completion, Pieces};
@@ -36,18 +36,18 @@ impl Engine {
             return;
         }
         match self.controller.handle_admin(&request) {
-            AdminAnswer::Now(completion) => {
+            AdminOutcome::Now(completion) => {
                 let success = completion.status.is_success();
                 metrics::command_completed(Op::Admin, success, 0, request.arrived.elapsed());
-                self.answer(0, completion, segments, memory, now);
+                self.complete(0, completion, segments, memory, now);
             }
-            AdminAnswer::Parked => {
+            AdminOutcome::Parked => {
                 metrics::command_dropped();
                 if let Some(queue) = &mut self.completion[0] {
                     queue.release();
                 }
             }
-            AdminAnswer::Later(completion) => {
+            AdminOutcome::Later(completion) => {
                 let arrived = request.arrived;
                 let ticket = Ticket {
                     life: self.life.get(),
@@ -135,7 +135,7 @@ impl Engine {
             result: 0,
             data: Pieces::new(),
         };
-        self.answer(0, completion, Segments::default(), memory, now);
+        self.complete(0, completion, Segments::default(), memory, now);
     }
 
     fn io_submission(&mut self, qid: u16) -> Option<&mut SubmissionQueue> {

@@ -34,7 +34,7 @@ pub(super) struct Again {
     sqe: Sqe,
     /// Mostly one piece, or none: kept for every command, and hardly ever needed.
     data: Pieces,
-    answer_bytes_max: u32,
+    reply_bytes_max: u32,
     arrived: Instant,
     /// The first half of a fused pair.
     first: Option<Box<(Sqe, Pieces)>>,
@@ -48,7 +48,7 @@ impl Again {
         Self {
             sqe: request.sqe,
             data: request.data.clone(),
-            answer_bytes_max: request.answer_bytes_max,
+            reply_bytes_max: request.reply_bytes_max,
             arrived: request.arrived,
             first: request
                 .fused_first
@@ -74,7 +74,7 @@ impl Again {
                 Request::new(
                     sqe,
                     data.clone(),
-                    self.answer_bytes_max,
+                    self.reply_bytes_max,
                     self.controller.admit(sqe),
                     self.arrived,
                 )

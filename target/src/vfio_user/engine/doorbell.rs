@@ -75,7 +75,7 @@ impl Engine {
         }
     }
 
-    /// Looks at the doorbells in the page that the client maps, of queues that exist; answers whether one was rung.
+    /// Looks at the doorbells in the page that the client maps, of queues that exist; returns whether one was rung.
     pub(in crate::vfio_user) fn poll_mapped(&mut self, memory: &GuestMemory) -> bool {
         let Some(mut page) = self.mapped.take() else {
             return false;
@@ -131,7 +131,7 @@ impl Engine {
         rung
     }
 
-    /// Asks to be told of the next command of each queue; answers whether one came before.
+    /// Asks to be told of the next command of each queue; returns whether one came before.
     pub(in crate::vfio_user) fn prepare_to_sleep(&mut self, memory: &GuestMemory) -> bool {
         let Some(shadow) = self.shadow else { return false };
         let mut told = false;

@@ -68,7 +68,7 @@ impl Backend {
                 Some([&bytes.to_le_bytes()[..], &[0; 8], &body[16..]].concat())
             }
             Request::Stop { queue } => {
-                // Answered when its requests have ended.
+                // Replied to when its requests have ended.
                 self.queue(queue).state = State::Stopping;
                 return Ok(());
             }

@@ -120,7 +120,7 @@ impl Guest {
         self.request(1, b"\0\0\x01\0{\"capabilities\":{\"max_msg_fds\":8}}\0", &[])
     }
 
-    /// Sends a command and answers its reply's body, or the errno.
+    /// Sends a command and returns its reply's body, or the errno.
     pub fn request(&mut self, command: u16, body: &[u8], files: &[BorrowedFd<'_>]) -> Result<Vec<u8>, i32> {
         self.try_request(command, body, files)
             .expect("the server answers")
@@ -176,7 +176,7 @@ impl Guest {
         matches!(self.socket.read(&mut [0; 1]), Ok(0) | Err(_))
     }
 
-    /// Asks for the region of the registers, with room for `argsz` bytes of answer: what it is, and the files that come
+    /// Asks for the region of the registers, with room for `argsz` bytes of reply: what it is, and the files that come
     /// along.
     pub fn region_info(&mut self, argsz: u32) -> (Vec<u8>, Vec<OwnedFd>) {
         self.id += 1;
@@ -357,7 +357,7 @@ impl Guest {
         queue
     }
 
-    /// Puts a command into a queue without ringing; answers its identifier.
+    /// Puts a command into a queue without ringing; returns its identifier.
     pub fn place(&mut self, queue: &mut Queue, mut command: [u8; 64]) -> u16 {
         queue.cid = queue.cid.wrapping_add(1);
         set(&mut command, 2, &queue.cid.to_le_bytes());

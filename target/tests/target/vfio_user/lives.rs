@@ -29,15 +29,15 @@ fn faulty() -> Server {
 }
 
 fn with_faults<T: Send + 'static>(server: &Server, job: impl FnOnce(&Faults) -> T + Send + 'static) -> T {
-    let (answer, answered) = std::sync::mpsc::channel();
+    let (sender, receiver) = std::sync::mpsc::channel();
     server.on_registry(move |_| {
-        answer.send(FAULTS.with_borrow(job)).unwrap();
+        sender.send(FAULTS.with_borrow(job)).unwrap();
     });
-    answered.recv().unwrap()
+    receiver.recv().unwrap()
 }
 
 #[test]
-fn a_write_that_is_held_across_a_reset_keeps_the_next_life_waiting_and_is_not_answered_there() {
+fn a_write_that_is_held_across_a_reset_keeps_the_next_life_waiting_and_does_not_complete_there() {
     for reset in ["controller", "function", "device"] {
         let server = faulty();
         let mut guest = Guest::start(&server.path());
@@ -120,7 +120,7 @@ fn what_a_guest_asked_for_before_it_was_gone_is_not_begun_by_a_server_that_was_h
     assert_eq!(guest.peek(DATA_AT, 4096), [0; 4096]);
 }
 
-/// As Linux does with a drive that does not answer: what was lost is sent again after each reset.
+/// As Linux does with a drive that does not respond: what was lost is sent again after each reset.
 #[test]
 fn a_volume_that_stands_still_is_reset_again_and_again_and_serves_the_last_life() {
     let server = faulty();
@@ -332,7 +332,7 @@ fn a_guest_hears_of_a_namespace_that_goes_and_keeps_the_others() {
 fn a_guest_that_never_stops_asking_leaves_others_on_the_thread_their_turn() {
     let server = Server::start();
     let (guest, queue, doorbells) = with_shadow(&server);
-    // Commands that the server answers on the spot, all around the queue, and a tail that moves on without end.
+    // Commands that the server completes on the spot, all around the queue, and a tail that moves on without end.
     // Completions are taken by moving on their head as well.
     for at in 0..queue.entries {
         guest.poke(queue.sq_at + u64::from(at) * 64, &entry(0x7f, 1));

@@ -8,8 +8,8 @@ fn connect_refuses_by_the_parameter_that_is_wrong() {
         let (target, _) = memory_target().await;
         let host = Identity::default();
         let refused = |identity: Identity, cntlid: u16| async move {
-            let (_, answer) = identity.queue(target.address, 0, cntlid).await;
-            (answer.code(), answer.result as u32)
+            let (_, completion) = identity.queue(target.address, 0, cntlid).await;
+            (completion.code(), completion.result as u32)
         };
         // Connect Invalid Parameters; dword 0 has the offset, bit 16 says in the data.
         assert_eq!(
@@ -31,31 +31,31 @@ fn connect_refuses_by_the_parameter_that_is_wrong() {
             ..host
         };
         assert_eq!(refused(nameless, 0xffff).await, (0x182, 0x1_0200), "no NQN");
-        let (_, answer) = host.queue(target.address, 1, 99).await;
+        let (_, completion) = host.queue(target.address, 1, 99).await;
         assert_eq!(
-            (answer.code(), answer.result),
+            (completion.code(), completion.result),
             (0x182, 0x1_0010),
             "no such controller"
         );
 
         let (_admin, cntlid) = host.admin(target.address).await;
-        let (_, answer) = host.queue(target.address, 17, cntlid).await;
+        let (_, completion) = host.queue(target.address, 17, cntlid).await;
         assert_eq!(
-            (answer.code(), answer.result),
+            (completion.code(), completion.result),
             (0x182, 42),
             "more queues than there are"
         );
-        let (_io, answer) = host.queue(target.address, 1, cntlid).await;
-        answer.ok();
-        let (_, answer) = host.queue(target.address, 1, cntlid).await;
+        let (_io, completion) = host.queue(target.address, 1, cntlid).await;
+        completion.ok();
+        let (_, completion) = host.queue(target.address, 1, cntlid).await;
         assert_eq!(
-            (answer.code(), answer.result),
+            (completion.code(), completion.result),
             (0x182, 42),
             "a queue that is connected"
         );
         let stranger = Identity::hostid(9);
-        let (_, answer) = stranger.queue(target.address, 2, cntlid).await;
-        assert_eq!(answer.code(), 0x182, "another host's controller");
+        let (_, completion) = stranger.queue(target.address, 2, cntlid).await;
+        assert_eq!(completion.code(), 0x182, "another host's controller");
     });
 }
 
@@ -70,7 +70,7 @@ fn the_data_of_a_connect_may_follow_an_r2t() {
         assert_eq!(raw.receive().await.unwrap().pdu_type, 0x09, "an R2T");
         let data = connect_data(host.hostid, 0xffff, host.subnqn, host.hostnqn);
         raw.send(&h2c_data(7, 7, 0, true, &data)).await;
-        raw.answer().await.ok();
+        raw.completion().await.ok();
         raw.execute(property_get(8, 0, true), &[]).await.ok();
     });
 }
@@ -98,8 +98,8 @@ fn hosts_that_fill_a_subsystem_take_no_place_in_another() {
             for _ in 0..2 {
                 connected.push(identity.admin(target.address).await);
             }
-            let (_, answer) = identity.queue(target.address, 0, 0xffff).await;
-            assert_eq!(answer.code(), 0x181, "controller busy");
+            let (_, completion) = identity.queue(target.address, 0, 0xffff).await;
+            assert_eq!(completion.code(), 0x181, "controller busy");
         }
         let peers = [
             drive.connect(target.address).await,
@@ -119,17 +119,17 @@ fn a_disabled_controller_takes_no_commands_and_a_reset_one_starts_again() {
     run(async {
         let (target, _) = memory_target().await;
         let identity = Identity::default();
-        let (mut admin, answer) = identity.queue(target.address, 0, 0xffff).await;
-        let cntlid = answer.ok().result as u16;
+        let (mut admin, completion) = identity.queue(target.address, 0, 0xffff).await;
+        let cntlid = completion.ok().result as u16;
         let early = admin.execute(transport(sqe(0x06, 1, 0, &[1]), 4096), &[]).await;
         assert_eq!(early.code(), 0x0c, "not enabled");
         admin.execute(property_set_cc(1, 0x0046_0001), &[]).await.ok();
-        let (mut io, answer) = identity.queue(target.address, 1, cntlid).await;
-        answer.ok();
+        let (mut io, completion) = identity.queue(target.address, 1, cntlid).await;
+        completion.ok();
         admin.command(sqe(0x0c, 20, 0, &[]), &[]).await;
         admin.command(property_set_cc(1, 0x0046_0000), &[]).await;
-        let mut ended =
-            [admin.answer().await, admin.answer().await].map(|answer| (answer.cid, answer.status));
+        let mut ended = [admin.completion().await, admin.completion().await]
+            .map(|completion| (completion.cid, completion.status));
         ended.sort_unstable();
         assert_eq!(ended, [(1, 0), (20, 0x007)], "a reset ends requests for events");
         assert_eq!(io.receive().await, None, "a reset deletes I/O queues");
@@ -138,8 +138,8 @@ fn a_disabled_controller_takes_no_commands_and_a_reset_one_starts_again() {
             0
         );
         admin.execute(property_set_cc(1, 0x0046_0001), &[]).await.ok();
-        let (_io, answer) = identity.queue(target.address, 1, cntlid).await;
-        answer.ok();
+        let (_io, completion) = identity.queue(target.address, 1, cntlid).await;
+        completion.ok();
         admin.command(sqe(0x0c, 20, 0, &[]), &[]).await;
         admin.execute(property_set_cc(1, 0x0046_4001), &[]).await.ok();
         let csts = admin.execute(property_get(2, 0x1c, false), &[]).await.ok().result;
@@ -150,14 +150,14 @@ fn a_disabled_controller_takes_no_commands_and_a_reset_one_starts_again() {
 }
 
 #[test]
-fn a_disconnected_queue_is_answered_and_closed_and_may_be_connected_again() {
+fn a_disconnected_queue_gets_a_completion_and_closed_and_may_be_connected_again() {
     run(async {
         let (target, _) = memory_target().await;
         let identity = Identity::default();
         let (mut admin, cntlid) = identity.admin(target.address).await;
         for _ in 0..2 {
-            let (mut io, answer) = identity.queue(target.address, 1, cntlid).await;
-            answer.ok();
+            let (mut io, completion) = identity.queue(target.address, 1, cntlid).await;
+            completion.ok();
             io.execute(read_sqe(1, 0, 1), &[]).await.ok();
             io.execute(fabrics(0x08, 2, &[0; 24]), &[]).await.ok();
             assert_eq!(io.receive().await, None, "closed by the target");
@@ -174,9 +174,9 @@ fn a_queue_that_comes_after_its_association_ended_may_try_again() {
         let (admin, cntlid) = identity.admin(target.address).await;
         drop(admin);
         until(|| target.registry.associations().is_empty()).await;
-        let (_io, answer) = identity.queue(target.address, 1, cntlid).await;
+        let (_io, completion) = identity.queue(target.address, 1, cntlid).await;
         // Connect Invalid Parameters, of CNTLID in the data, and no Do Not Retry: Linux would remove the path for good.
-        assert_eq!((answer.status, answer.result), (0x182, 0x0001_0010));
+        assert_eq!((completion.status, completion.result), (0x182, 0x0001_0010));
     });
 }
 
@@ -192,12 +192,12 @@ fn events_tell_of_access_states_and_namespaces() {
             .ok();
         host.admin.command(sqe(0x0c, 20, 0, &[]), &[]).await;
         host.admin.command(sqe(0x0c, 21, 0, &[]), &[]).await;
-        // An answer to this says that the requests have arrived.
+        // A reply to this says that the requests have arrived.
         host.admin.execute(sqe(0x18, 2, 0, &[]), &[]).await.ok();
 
         let inaccessible = weft_proto::nvme::log::AnaState::INACCESSIBLE;
         target.registry.set_ana_state(&subnqn, 1, inaccessible).unwrap();
-        let event = host.admin.answer().await.ok();
+        let event = host.admin.completion().await.ok();
         assert_eq!((event.cid, event.result), (20, 0x000c_0302));
         assert_eq!(
             host.io.execute(read_sqe(1, 0, 1), &[]).await.status,
@@ -209,7 +209,7 @@ fn events_tell_of_access_states_and_namespaces() {
         assert_eq!(ana[32], 3);
 
         target.registry.remove_namespace(&subnqn, 1).unwrap();
-        let event = host.admin.answer().await.ok();
+        let event = host.admin.completion().await.ok();
         assert_eq!((event.cid, event.result), (21, 0x0004_0002));
         let log = transport(sqe(0x02, 3, 0, &[0x04 | 1023 << 16]), 4096);
         let changed = host.admin.execute(log, &[]).await.ok().data;
@@ -274,7 +274,7 @@ fn discovery_shows_a_host_what_is_for_it() {
         admin.command(sqe(0x0c, 6, 0, &[]), &[]).await;
         admin.execute(sqe(0x18, 7, 0, &[]), &[]).await.ok();
         target.registry.set_discovery(Vec::new());
-        assert_eq!(admin.answer().await.ok().result, 0x0070_f002);
+        assert_eq!(admin.completion().await.ok().result, 0x0070_f002);
     });
 }
 
@@ -288,8 +288,8 @@ fn a_host_that_may_not_or_may_no_longer_is_kept_out() {
         target.registry.set_hosts(&nqn(SUBNQN), others).unwrap();
         assert_eq!(host.io.receive().await, None);
         assert_eq!(host.admin.receive().await, None);
-        let (_, answer) = Identity::default().queue(target.address, 0, 0xffff).await;
-        assert_eq!(answer.code(), 0x184, "connect invalid host");
+        let (_, completion) = Identity::default().queue(target.address, 0, 0xffff).await;
+        assert_eq!(completion.code(), 0x184, "connect invalid host");
     });
 }
 
@@ -303,11 +303,11 @@ async fn after_traffic(target: &Target, kato: Duration) -> Option<Host> {
     for _ in 0..10 {
         tokio::time::sleep(kato / 5).await;
         host.io.command(read_sqe(1, 0, 1), &[]).await;
-        let answer = host.io.answer_if_any().await?;
-        if answer.code() == ANA_TRANSITION {
+        let completion = host.io.completion_if_any().await?;
+        if completion.code() == ANA_TRANSITION {
             return None;
         }
-        answer.ok();
+        completion.ok();
     }
     Some(host)
 }
@@ -330,7 +330,7 @@ fn silence_past_the_keep_alive_timeout_ends_the_association_and_traffic_does_not
 }
 
 #[test]
-fn a_shutdown_answers_what_is_in_execution_and_closes() {
+fn a_shutdown_completes_what_is_in_execution_and_closes() {
     run(async {
         let (device, faults) = Faulty::wrap(MemoryDrive::device(8 << 20));
         let (target, _) = target(device).await;
@@ -344,7 +344,7 @@ fn a_shutdown_answers_what_is_in_execution_and_closes() {
         assert_eq!(silent.receive().await, None);
         assert!(!target.serving.is_finished());
         faults.release();
-        assert_eq!(host.io.answer().await.ok().data.len(), 4096);
+        assert_eq!(host.io.completion().await.ok().data.len(), 4096);
         assert_eq!(host.io.receive().await, None);
         assert_eq!(host.admin.receive().await, None);
         target.serving.await.unwrap().unwrap();
@@ -352,7 +352,7 @@ fn a_shutdown_answers_what_is_in_execution_and_closes() {
 }
 
 #[test]
-fn a_host_that_takes_no_answers_and_is_given_up_does_not_keep_its_next_connect_waiting() {
+fn a_host_that_takes_no_completions_and_is_given_up_does_not_keep_its_next_connect_waiting() {
     run(async {
         let (target, _) = memory_target().await;
         let identity = Identity {
@@ -360,7 +360,7 @@ fn a_host_that_takes_no_answers_and_is_given_up_does_not_keep_its_next_connect_w
             ..Identity::default()
         };
         let mut host = identity.connect(target.address).await;
-        // Far more answers than the socket's buffers hold, and nobody reads them.
+        // Far more completions than the socket's buffers hold, and nobody reads them.
         for cid in 0..32 {
             host.io.command(read_sqe(cid, 0, 256), &[]).await;
         }

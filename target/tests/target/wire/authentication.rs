@@ -55,16 +55,16 @@ fn auth(fctype: u8, bytes: u32) -> [u8; 64] {
     fabrics(fctype, 9, &[[0, 1, 1, 0xe9], bytes.to_le_bytes()].concat())
 }
 
-async fn send(queue: &mut Raw, message: Message) -> Answer {
+async fn send(queue: &mut Raw, message: Message) -> Completed {
     let bytes = message.encode(T_ID);
     let len = bytes.len() as u32;
     queue.execute(inline(auth(0x05, len), len), &bytes).await
 }
 
 async fn receive(queue: &mut Raw) -> Message {
-    let answer = queue.execute(transport(auth(0x06, 4096), 4096), &[]).await.ok();
-    assert_eq!(answer.data.len(), 4096);
-    Message::parse(&answer.data).unwrap()
+    let completion = queue.execute(transport(auth(0x06, 4096), 4096), &[]).await.ok();
+    assert_eq!(completion.data.len(), 4096);
+    Message::parse(&completion.data).unwrap()
 }
 
 /// Runs an exchange up to the controller's verdict.
@@ -89,8 +89,8 @@ async fn respond(queue: &mut Raw, keys: &Keys) -> Result<(), Failure> {
 
 /// Returns a queue whose Connect has demanded authentication, and its controller ID.
 async fn challenged(target: &Target, qid: u16, cntlid: u16) -> (Raw, u16) {
-    let (queue, answer) = Identity::default().queue(target.address, qid, cntlid).await;
-    let result = answer.ok().result;
+    let (queue, completion) = Identity::default().queue(target.address, qid, cntlid).await;
+    let result = completion.ok().result;
     assert_eq!(result & !0xffff, ATR);
     (queue, result as u16)
 }
@@ -123,7 +123,7 @@ fn nothing_executes_on_a_queue_before_its_exchange_is_complete() {
 
         let (mut io, _) = challenged(&target, 1, cntlid).await;
         let write = inline(write_sqe(1, 0, 1, false), 4096);
-        // The second would be answered with an R2T.
+        // The second would get an R2T.
         for (entry, data) in [
             (write, &[7; 4096][..]),
             (transport(write_sqe(1, 0, 256, false), 1 << 20), &[]),
@@ -229,8 +229,8 @@ fn an_exchange_ends_when_it_is_out_of_sequence_abandoned_or_late() {
         let (mut queue, _) = challenged(&target, 0, 0xffff).await;
         respond(&mut queue, &keys).await.unwrap();
         secrets.requirement.replace(Requirement::Unavailable);
-        let (_, answer) = Identity::default().queue(target.address, 0, 0xffff).await;
-        assert_eq!(answer.status, 0x181, "Controller Busy, which a host retries");
+        let (_, completion) = Identity::default().queue(target.address, 0, 0xffff).await;
+        assert_eq!(completion.status, 0x181, "Controller Busy, which a host retries");
         target.registry.remove_subsystem(&nqn(SUBNQN)).unwrap();
         assert_ne!(send(&mut queue, Message::Success2).await.status, 0);
         assert_eq!(target.registry.associations(), []);

@@ -109,7 +109,7 @@ fn a_controller_says_what_linux_asks_of_it() {
 }
 
 #[test]
-fn commands_answer_what_they_cannot_do() {
+fn commands_refuse_what_they_cannot_do() {
     run(async {
         let (target, _) = memory_target().await;
         let mut host = Identity::default().connect(target.address).await;
@@ -194,14 +194,14 @@ fn a_fused_pair_writes_only_what_compares_equal() {
 
         io.command(first, &[0; 4096]).await;
         io.command(second, &[7; 4096]).await;
-        assert_eq!(io.answer().await.ok().cid, 1);
-        assert_eq!(io.answer().await.ok().cid, 2);
+        assert_eq!(io.completion().await.ok().cid, 1);
+        assert_eq!(io.completion().await.ok().cid, 2);
 
         io.command(first, &[0; 4096]).await;
         io.command(second, &[9; 4096]).await;
-        assert_eq!(io.answer().await.code(), 0x285, "compare failure");
+        assert_eq!(io.completion().await.code(), 0x285, "compare failure");
         assert_eq!(
-            io.answer().await.code(),
+            io.completion().await.code(),
             0x09,
             "aborted due to failed fused command"
         );
@@ -211,14 +211,14 @@ fn a_fused_pair_writes_only_what_compares_equal() {
         assert_eq!(io.execute(second, &[9; 4096]).await.code(), 0x0a);
         io.command(first, &[7; 4096]).await;
         io.command(read_sqe(3, 0, 1), &[]).await;
-        assert_eq!(io.answer().await.code(), 0x0a);
-        assert_eq!(io.answer().await.ok().cid, 3);
+        assert_eq!(io.completion().await.code(), 0x0a);
+        assert_eq!(io.completion().await.ok().cid, 3);
 
         // A command with the reserved value of FUSE separates them too.
         io.command(first, &[7; 4096]).await;
         io.command(fuse(read_sqe(3, 0, 1), 3), &[]).await;
-        assert_eq!(io.answer().await.code(), 0x0a);
-        assert_eq!(io.answer().await.code(), 0x02, "invalid field");
+        assert_eq!(io.completion().await.code(), 0x0a);
+        assert_eq!(io.completion().await.code(), 0x02, "invalid field");
         assert_eq!(io.execute(second, &[9; 4096]).await.code(), 0x0a);
     });
 }
@@ -254,9 +254,9 @@ fn a_volume_with_several_paths_neither_advertises_nor_executes_a_fused_pair() {
         (first[1], second[1]) = (first[1] | 1, second[1] | 2);
         host.io.command(first, &[0; 4096]).await;
         host.io.command(second, &[7; 4096]).await;
-        assert_eq!(host.io.answer().await.code(), 0x02, "invalid field");
+        assert_eq!(host.io.completion().await.code(), 0x02, "invalid field");
         assert_eq!(
-            host.io.answer().await.code(),
+            host.io.completion().await.code(),
             0x09,
             "aborted due to failed fused command"
         );
@@ -275,8 +275,8 @@ fn a_fused_pair_of_admin_commands_is_refused_as_two() {
             host.admin.command(command, &[]).await;
         }
         for cid in [1, 2] {
-            let answer = host.admin.answer().await;
-            assert_eq!((answer.cid, answer.code()), (cid, 0x02), "Invalid Field");
+            let completion = host.admin.completion().await;
+            assert_eq!((completion.cid, completion.code()), (cid, 0x02), "Invalid Field");
         }
         host.admin.execute(sqe(0x0a, 3, 0, &[0x07]), &[]).await.ok();
     });
@@ -301,8 +301,8 @@ fn data_that_does_not_fit_its_sgl_is_refused_and_the_error_is_logged() {
         let mut host = Identity::default().connect(target.address).await;
         let log = |lid: u32| transport(sqe(0x02, 9, 0xffff_ffff, &[lid | 127 << 16]), 512);
         for command in [sqe(0x06, 3, 0, &[1]), sqe(0x06, 3, 1, &[0]), log(2)] {
-            let answer = host.admin.execute(transport(command, 256), &[]).await;
-            assert_eq!((answer.code(), answer.data.len()), (0x0f, 0));
+            let completion = host.admin.execute(transport(command, 256), &[]).await;
+            assert_eq!((completion.code(), completion.data.len()), (0x0f, 0));
         }
         assert_eq!(host.io.execute(read_sqe(77, 1 << 20, 1), &[]).await.code(), 0x80);
         let newest = host.admin.execute(log(1), &[]).await.ok().data;

@@ -65,8 +65,8 @@ async fn queues(host: Identity, target: &Target, count: u16) -> (Raw, Vec<Raw>) 
     let (admin, cntlid) = host.admin(target.address).await;
     let mut queues = Vec::new();
     for qid in 1..=count {
-        let (queue, answer) = host.queue(target.address, qid, cntlid).await;
-        answer.ok();
+        let (queue, completion) = host.queue(target.address, qid, cntlid).await;
+        completion.ok();
         queues.push(queue);
     }
     (admin, queues)
@@ -104,8 +104,8 @@ fn a_host_at_its_limits_is_told_to_retry_and_others_connect() {
             ..GREEDY
         };
         assert_eq!(another_id.queue(target.address, 0, 0xffff).await.1.status, BUSY);
-        let (_fourth, answer) = GREEDY.queue(target.address, 1, cntlid).await;
-        answer.ok();
+        let (_fourth, completion) = GREEDY.queue(target.address, 1, cntlid).await;
+        completion.ok();
         assert_eq!(GREEDY.queue(target.address, 2, cntlid).await.1.status, BUSY);
 
         let mut modest = MODEST.connect(target.address).await;
@@ -326,10 +326,10 @@ fn a_host_with_too_much_in_flight_waits_and_loses_nothing() {
 
         faults.clear();
         faults.release();
-        modest.io.answer().await.ok();
+        modest.io.completion().await.ok();
         let drain = greedy.iter_mut().map(async |queue| {
             for _ in 0..4 {
-                assert_eq!(queue.answer().await.ok().data.len(), MIB as usize);
+                assert_eq!(queue.completion().await.ok().data.len(), MIB as usize);
             }
         });
         futures_util::future::join_all(drain).await;
@@ -357,7 +357,7 @@ fn incomplete_writes_that_fill_the_limit_are_finished_in_turn() {
             queue.send(&h2c_data(7, 7, 32 << 10, true, &[2; 32 << 10])).await;
         }
         for queue in &mut greedy {
-            queue.answer().await.ok();
+            queue.completion().await.ok();
         }
     });
 }
@@ -411,7 +411,7 @@ fn a_host_with_many_busy_queues_does_not_get_a_turn_for_each() {
         assert!(overtaken_by < greedy.len() * COMMANDS / 4, "{overtaken_by}");
         for queue in &mut greedy {
             for _ in 0..COMMANDS {
-                queue.answer().await;
+                queue.completion().await;
             }
         }
     });

@@ -28,7 +28,7 @@ fn a_connection_initialises_connects_and_moves_data() {
 
 /// On a thread that polls, its connection looks at the socket itself, a block and its command at a time.
 #[test]
-fn a_host_that_is_alone_is_answered_as_any_other() {
+fn a_host_that_is_alone_is_served_as_any_other() {
     run(async {
         tokio::task::spawn_local(keep_awake(Duration::from_secs(3600)));
         let (target, _) = memory_target().await;
@@ -94,7 +94,7 @@ fn a_large_write_is_asked_for_and_several_are_in_flight() {
         }
         let mut done: Vec<u16> = Vec::new();
         for _ in 0..3 {
-            done.push(host.io.answer().await.ok().cid);
+            done.push(host.io.completion().await.ok().cid);
         }
         done.sort_unstable();
         assert_eq!(done, [1, 2, 3]);
@@ -111,7 +111,7 @@ fn a_large_write_is_asked_for_and_several_are_in_flight() {
 
 /// Linux before 5.17 does not look at MAXH2CDATA.
 #[test]
-fn a_host_may_answer_a_request_for_data_in_one_piece() {
+fn a_host_may_reply_to_a_request_for_data_in_one_piece() {
     run(async {
         let (target, _) = memory_target().await;
         let mut host = Identity::default().connect(target.address).await;
@@ -123,7 +123,7 @@ fn a_host_may_answer_a_request_for_data_in_one_piece() {
         let r2t = host.io.receive().await.unwrap();
         let tag = u16::from_le_bytes([r2t.header[2], r2t.header[3]]);
         host.io.send(&h2c_data(1, tag, 0, true, &data)).await;
-        host.io.answer().await.ok();
+        host.io.completion().await.ok();
         let read = host.io.execute(read_sqe(2, 0, 256), &[]).await.ok();
         assert!(read.data == data);
     });
@@ -148,7 +148,7 @@ fn reads_under_way_are_bounded_by_what_they_will_hold() {
         faults.clear();
         faults.release();
         for _ in 0..32 {
-            assert_eq!(host.io.answer().await.ok().data.len(), 1 << 20);
+            assert_eq!(host.io.completion().await.ok().data.len(), 1 << 20);
         }
     });
 }
@@ -182,7 +182,7 @@ fn writes_that_wait_hold_up_nothing_but_large_writes_behind_them() {
         let small = inline(write_sqe(21, 0, 1, false), 4096);
         host.io.command(small, &[7; 4096]).await;
         faults.wait_held(10).await;
-        // An answer, and no R2T before it.
+        // A completion, and no R2T before it.
         host.io.execute(read_sqe(22, 0, 1), &[]).await.ok();
         faults.clear();
         faults.release();
@@ -190,7 +190,7 @@ fn writes_that_wait_hold_up_nothing_but_large_writes_behind_them() {
 }
 
 #[test]
-fn a_host_that_takes_no_answers_has_few_more_made() {
+fn a_host_that_takes_no_completions_has_few_more_made() {
     run(async {
         let (device, faults) = Faulty::wrap(MemoryDrive::device(64 << 20));
         let (target, _) = target(device).await;
@@ -207,7 +207,7 @@ fn a_host_that_takes_no_answers_has_few_more_made() {
         // Some lie in the sockets' buffers.
         assert!(faults.fault_count() < 24, "{} of 32", faults.fault_count());
         for _ in 0..32 {
-            host.io.answer().await.ok();
+            host.io.completion().await.ok();
         }
     });
 }

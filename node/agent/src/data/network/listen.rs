@@ -185,7 +185,7 @@ fn note_failure(from: SocketAddr, error: &io::Error) {
 
 impl Port {
     async fn handshake(self, mut socket: TcpStream, from: SocketAddr) -> io::Result<Accepted> {
-        if self.serves_members && weft_transport::probe::answer(&mut socket).await? {
+        if self.serves_members && weft_transport::probe::reply(&mut socket).await? {
             return Err(io::Error::other("it was another node's probe"));
         }
         let gate = &self.gate;

@@ -18,7 +18,7 @@ pub(super) struct Plan {
     pub(super) addresses: Vec<SocketAddr>,
     /// Whether to use `transport`, or plain TCP without a handshake.
     pub(super) is_secure: bool,
-    /// [`Transport::Tcp`] is an offer, which the other node may answer with TLS.
+    /// [`Transport::Tcp`] is an offer, which the other node may reply to with TLS.
     pub(super) transport: Transport,
     /// Where the queue pairs go if both nodes have chosen RDMA. `addresses` then only issue tickets.
     pub(super) rdma: Option<SocketAddr>,

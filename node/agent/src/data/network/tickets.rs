@@ -40,7 +40,7 @@ impl<P> Tickets<P> {
         ticket
     }
 
-    /// Uses up the ticket of a request, and returns its holder and the proof to answer with.
+    /// Uses up the ticket of a request, and returns its holder and the proof to reply with.
     pub(super) fn redeem(&mut self, request: Token, now: Instant) -> Option<(P, Token)> {
         let issued = self.0.remove(&request).filter(|issued| issued.expires > now)?;
         Some((issued.holder, issued.proof))

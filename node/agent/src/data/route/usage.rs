@@ -9,10 +9,10 @@ use weft_initiator::Controller;
 
 use super::{Route, Served, Slot, now};
 
-/// For how long an answer is reused. Hosts identify a namespace several times in a row, on every path.
+/// For how long a result is reused. Hosts identify a namespace several times in a row, on every path.
 const LIFETIME: Duration = Duration::from_secs(1);
 
-/// The last answer in bytes, and its time.
+/// The last result in bytes, and its time.
 #[derive(Default)]
 pub(super) struct Usage(Cell<Option<(Instant, u64)>>);
 

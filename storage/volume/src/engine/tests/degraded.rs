@@ -618,7 +618,7 @@ fn a_block_that_is_lost_keeps_no_other_garbage_and_stops_no_move() {
 
 /// Reads single blocks and a range, because they take different code paths.
 #[test]
-fn a_damaged_block_is_served_while_the_metadata_service_does_not_answer() {
+fn a_damaged_block_is_served_while_the_metadata_service_does_not_respond() {
     let mut fixture = Fixture::new(6, 128, GEOMETRY, 32 * MIB);
     let writes: Vec<(u64, u64)> = (0..64).map(|lba| (lba, lba + 1)).collect();
     fixture.write_all(&writes);
@@ -713,7 +713,7 @@ fn an_idle_volume_finds_other_drives_to_rest_its_lease_on() {
 
 /// The metadata service may go offline along with the drives, and stay offline for longer.
 #[test]
-fn writes_go_on_when_drives_come_back_while_a_grant_is_not_answered() {
+fn writes_go_on_when_drives_come_back_while_a_grant_has_no_reply() {
     let mut fixture = Fixture::new(6, 128, GEOMETRY, 32 * MIB);
     fixture.write(0, &[1]).unwrap();
     fixture.world.run_for(Duration::from_millis(100)).unwrap();

@@ -6,8 +6,8 @@ use super::*;
 
 const GEOMETRY: Geometry = Geometry { k: 4, m: 2 };
 
-/// A volume whose host has just had 64 writes answered.
-fn after_64_answers() -> Fixture {
+/// A volume whose host has just had 64 writes acknowledged.
+fn after_64_acknowledgements() -> Fixture {
     let mut fixture = Fixture::new(6, 64, GEOMETRY, 16 * MIB);
     let writes: Vec<_> = (0..64).map(|lba| (lba, 1)).collect();
     fixture.write_all(&writes);
@@ -24,8 +24,8 @@ fn stripes_of(fixture: &Fixture, pieces: &[u64], pause: Duration) -> Vec<(u8, u3
         }
         fixture.world.run_for(pause).expect("not stopped");
     }
-    let answered = fixture.world.run_until(|| writes.iter().all(Running::is_done));
-    answered.expect("not stopped");
+    let acknowledged = fixture.world.run_until(|| writes.iter().all(Running::is_done));
+    acknowledged.expect("not stopped");
     assert!(writes.iter().all(|write| write.take() == Some(Ok(()))));
     let stripes = fixture.engine.stats().stripes.into_iter();
     stripes
@@ -35,20 +35,20 @@ fn stripes_of(fixture: &Fixture, pieces: &[u64], pause: Duration) -> Vec<(u8, u3
 
 #[test]
 fn writes_that_come_back_in_pieces_make_one_stripe() {
-    let stripes = stripes_of(&after_64_answers(), &[16; 4], Duration::from_micros(5));
+    let stripes = stripes_of(&after_64_acknowledgements(), &[16; 4], Duration::from_micros(5));
     assert_eq!(stripes, [(4, 16)]);
 }
 
 #[test]
 fn writes_that_are_slow_to_come_back_are_waited_for_once_and_not_for_long() {
-    let fixture = after_64_answers();
+    let fixture = after_64_acknowledgements();
     let stripes = stripes_of(&fixture, &[16, 8, 4], Duration::from_micros(20));
     assert_eq!(stripes, [(4, 1), (4, 2), (4, 4)]);
 }
 
 #[test]
 fn writes_are_not_waited_for_when_reads_have_come_instead() {
-    let fixture = after_64_answers();
+    let fixture = after_64_acknowledgements();
     let read = |start| fixture.engine.read(LbaRange { start, count: 1 });
     let _reads: Vec<_> = (0..60).map(Lba).map(read).collect();
     let stripes = stripes_of(&fixture, &[4, 8], Duration::from_micros(1));
@@ -68,7 +68,7 @@ fn the_write_of_a_host_that_waits_for_each_leaves_at_once_however_long_the_last_
 /// The blocks that reach drives of so many writes, if the engine stops as soon as it has formed their stripes. It
 /// acknowledges none.
 fn sent_at_once(writes: u64) -> u64 {
-    let fixture = after_64_answers();
+    let fixture = after_64_acknowledgements();
     let written = || -> u64 {
         let drives = fixture.world.all_drives();
         drives.iter().map(|drive| drive.bytes_written()).sum()

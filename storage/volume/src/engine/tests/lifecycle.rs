@@ -345,7 +345,7 @@ fn overlapping_writes_take_effect_in_the_order_of_arrival() {
 }
 
 #[test]
-fn without_a_lease_nothing_is_answered_until_it_is_back() {
+fn without_a_lease_nothing_completes_until_it_is_back() {
     let mut fixture = fixture();
     fixture.write(1, &[1]).unwrap();
     fixture.owner.lease.expire();

@@ -404,7 +404,7 @@ fn a_scan_that_met_an_installation_is_made_again() {
     let band = fixture.engine.sealed_bands().remove(0);
     let whole = fixture.run(fixture.scan(band.id));
     let [old, other] = [band.columns[0], band.columns[1]];
-    // One column does not answer, and the other one late.
+    // One column does not respond, and the other one late.
     fixture.set_health(other.drive.0, Health::Dead);
     fixture.world.drive(old.drive).set_slowness(1000);
     let scan = fixture.scan(band.id);

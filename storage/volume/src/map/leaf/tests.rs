@@ -55,7 +55,7 @@ fn items(leaf: &Leaf) -> Vec<Item> {
     (0..leaf.len()).map(|slot| leaf.item(slot)).collect()
 }
 
-/// Packs `all` into leaves and compares what they say. Answers the number of leaves.
+/// Packs `all` into leaves and compares what they say. Returns the number of leaves.
 fn packed(all: &[Item]) -> usize {
     let mut leaves = 0;
     let mut left = all;

@@ -70,7 +70,7 @@ async fn check(map: &PageMap, indices: impl Iterator<Item = u64>) {
 }
 
 #[test]
-fn a_run_of_three_levels_answers_for_every_block_with_one_read_per_level() {
+fn a_run_of_three_levels_finds_every_block_with_one_read_per_level() {
     let store = MemoryStore::new(50);
     let map = filled(&store, 1);
     assert!(COUNT > (LEAF_RECORDS * CHILDREN_PER_PAGE) as u64, "three levels");
@@ -646,7 +646,7 @@ fn calls_that_meet_take_turns() {
 }
 
 #[test]
-fn a_damaged_map_block_is_an_error_and_not_an_answer() {
+fn a_damaged_map_block_is_an_error_and_not_a_result() {
     let store = MemoryStore::new(50);
     let map = filled(&store, 8);
     for (_, _, data) in store.blocks.borrow_mut().values_mut() {

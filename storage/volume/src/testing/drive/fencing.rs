@@ -7,15 +7,15 @@ use weft_proto::id::IncarnationId;
 
 use super::{Health, Kind, SimDrive, State};
 use crate::seams::Timestamp;
-use crate::testing::answer::{Answer, Giver, answer};
+use crate::testing::lossy::{Giver, LossyReceiver, lossy_channel};
 
 impl SimDrive {
     /// Preempt and Abort of `victim`: its further writes are refused, its commands in execution are aborted
     /// or finished, and only then does it complete. An already fenced incarnation is fenced. False if the drive gave no
-    /// answer within 500 ms.
+    /// respond within 500 ms.
     pub async fn fence(self: Rc<Self>, victim: IncarnationId) -> bool {
         if self.health() != Health::Serving {
-            let (giver, timeout) = answer();
+            let (giver, timeout) = lossy_channel();
             if let Some(world) = self.world.upgrade() {
                 // Owned by nobody: the victim may be dead, and the caller may die too.
                 let deadline = world.now().after(Duration::from_millis(500));
@@ -31,8 +31,8 @@ impl SimDrive {
         true
     }
 
-    fn start_fence(self: &Rc<Self>, victim: IncarnationId) -> Answer<()> {
-        let (giver, fenced) = answer();
+    fn start_fence(self: &Rc<Self>, victim: IncarnationId) -> LossyReceiver<()> {
+        let (giver, fenced) = lossy_channel();
         let now = self.world.upgrade().map_or(Timestamp(0), |world| world.now());
         let (ids, latency) = {
             let mut state = self.state.borrow_mut();
@@ -61,7 +61,7 @@ impl SimDrive {
         if let Some(world) = self.world.upgrade() {
             world.at(now.after(latency), None, move |_| {
                 if let Some(drive) = drive.upgrade() {
-                    drive.answer_fences();
+                    drive.complete_fences();
                 }
             });
         }
@@ -86,7 +86,7 @@ impl SimDrive {
     }
 
     /// Completes the fences that wait for nothing any more.
-    pub(super) fn answer_fences(&self) {
+    pub(super) fn complete_fences(&self) {
         let done: Vec<Giver<()>> = {
             let mut state = self.state.borrow_mut();
             let State {

@@ -9,7 +9,7 @@ use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
 use super::{Health, Kind, Reply, SimDrive};
 use crate::seams::Drives;
-use crate::testing::answer::answer;
+use crate::testing::lossy::lossy_channel;
 use crate::testing::world::World;
 
 /// A drive as one incarnation reaches it.
@@ -31,7 +31,7 @@ impl BlockDevice for Handle {
         if let Err(error) = self.info().check_read(range) {
             return refused(error);
         }
-        let (giver, bytes) = answer();
+        let (giver, bytes) = lossy_channel();
         self.drive
             .submit(self.incarnation, Kind::Read(range), Reply::Bytes(giver));
         Io::running(bytes)
@@ -91,7 +91,7 @@ impl BlockDevice for Handle {
     }
 
     fn flush(&self) -> Io<()> {
-        let (giver, done) = answer();
+        let (giver, done) = lossy_channel();
         self.drive
             .submit(self.incarnation, Kind::Flush, Reply::Done(giver));
         Io::running(done)

@@ -154,7 +154,7 @@ impl Metadata {
         let granted = self.bands.get(&band).ok_or_else(|| changed.clone())?;
         let old = granted.band.columns[usize::from(column)];
         if old == chunk && granted.band.version == version + 1 {
-            // The same request again: its answer was lost.
+            // The same request again: its reply was lost.
             return Ok(granted.band.clone());
         }
         let attempt = self

@@ -14,7 +14,7 @@ use weft_proto::id::IncarnationId;
 use super::World;
 use crate::neighbours::Neighbours;
 use crate::seams::{Env, Timestamp};
-use crate::testing::answer::{Answer, answer};
+use crate::testing::lossy::{LossyReceiver, lossy_channel};
 use crate::testing::rng::Rng;
 
 /// What a look at the event queue takes.
@@ -60,7 +60,7 @@ impl Env for SimEnv {
         let Some(world) = self.world.upgrade() else {
             return PooledFuture::new(std::future::pending());
         };
-        let (giver, wakeup) = answer();
+        let (giver, wakeup) = lossy_channel();
         // A paused process notices late, never early: the task simply does not run.
         let deadline = {
             let core = world.core.borrow();
@@ -117,7 +117,7 @@ impl Env for SimEnv {
 struct Sleep {
     world: Weak<World>,
     key: (Timestamp, u64),
-    wakeup: Answer<()>,
+    wakeup: LossyReceiver<()>,
 }
 
 impl Future for Sleep {

@@ -10,7 +10,7 @@ use futures_util::future::Fuse;
 use weft_block::reply::{self, Reply};
 
 /// Yields `None` if the reply was lost, and stays pending after that.
-type Receiver<T> = Rc<RefCell<Fuse<reply::Answer<Option<T>>>>>;
+type Receiver<T> = Rc<RefCell<Fuse<reply::Receiver<Option<T>>>>>;
 
 /// The sending end. If it is dropped without a value, the receiving task is not woken and waits for ever.
 pub struct Giver<T: 'static> {
@@ -19,16 +19,16 @@ pub struct Giver<T: 'static> {
 }
 
 /// The receiving end. Dropping it discards the value and cancels nothing.
-pub struct Answer<T: 'static>(Receiver<T>);
+pub struct LossyReceiver<T: 'static>(Receiver<T>);
 
 /// Returns both ends of a new channel.
 #[must_use]
-pub fn answer<T>() -> (Giver<T>, Answer<T>) {
+pub fn lossy_channel<T>() -> (Giver<T>, LossyReceiver<T>) {
     let (reply, receiver) = reply::channel(None);
     let receiver = Rc::new(RefCell::new(receiver.fuse()));
-    let answer = Answer(Rc::clone(&receiver));
+    let lossy = LossyReceiver(Rc::clone(&receiver));
     let reply = Some(reply);
-    (Giver { reply, receiver }, answer)
+    (Giver { reply, receiver }, lossy)
 }
 
 impl<T> Giver<T> {
@@ -49,7 +49,7 @@ impl<T> Drop for Giver<T> {
     }
 }
 
-impl<T> Future for Answer<T> {
+impl<T> Future for LossyReceiver<T> {
     type Output = T;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
@@ -82,15 +82,15 @@ mod tests {
         for value in [Some(7), None] {
             let woken = Arc::new(Woken::default());
             let waker = Waker::from(Arc::clone(&woken));
-            let (giver, mut answer) = answer();
-            assert!(answer.poll_unpin(&mut Context::from_waker(&waker)).is_pending());
+            let (giver, mut lossy) = lossy_channel();
+            assert!(lossy.poll_unpin(&mut Context::from_waker(&waker)).is_pending());
             match value {
                 Some(value) => giver.give(value),
                 None => drop(giver),
             }
             assert_eq!(woken.0.load(Ordering::Relaxed), value.is_some());
-            assert_eq!((&mut answer).now_or_never(), value);
-            assert_eq!(answer.now_or_never(), None);
+            assert_eq!((&mut lossy).now_or_never(), value);
+            assert_eq!(lossy.now_or_never(), None);
         }
     }
 }
