@@ -14,12 +14,12 @@ use futures_util::future::{join_all, select};
 use weft_incarnation::base_cache::BaseCache;
 use weft_incarnation::fabric::{Fabric, IncarnationIdentity};
 use weft_incarnation::lease_loss::LeaseLost;
-use weft_incarnation::local_drive::{self, LocalReach};
+use weft_incarnation::local_drive::{self, LocalTransport};
 use weft_incarnation::ownership::{Ownership, Parts};
 use weft_incarnation::published::{Published, Subscriber};
-use weft_incarnation::reach::Reach;
-use weft_incarnation::reach::ReservationKey;
 use weft_incarnation::threads::Thread;
+use weft_incarnation::transport::DriveTransport;
+use weft_incarnation::transport::ReservationKey;
 use weft_proto::id::{DriveId, HostId, IncarnationId, NodeId, VolumeId};
 use weft_proto::nvme::reservation::PersistChange;
 use weft_state::fitness;
@@ -35,10 +35,10 @@ use super::connection::Ends;
 use super::drive::{LocalDrive, RemoteDrive, is_present};
 use super::ownership::Watching;
 use super::process::Process;
-use super::reach::{OtherDrive, OwnDrive};
 use super::resources::AgentResources;
 use super::route::Routes;
 use super::steps::Step;
+use super::transport::{OtherDrive, OwnDrive};
 
 /// The interval at which an agent polls the health of a local drive.
 const HEALTH_POLL: Duration = Duration::from_millis(100);
@@ -303,11 +303,11 @@ impl Agent {
         }
     }
 
-    /// Adds a drive to all data threads. `reach` returns each thread's own transport to the drive.
-    fn add_drive(&self, drive: DriveId, reach: impl Fn(usize) -> Rc<dyn Reach>) {
-        let confirmation = self.shards()[0].fabric.add(drive, reach(0));
+    /// Adds a drive to all data threads. `transport` returns each thread's own transport to the drive.
+    fn add_drive(&self, drive: DriveId, transport: impl Fn(usize) -> Rc<dyn DriveTransport>) {
+        let confirmation = self.shards()[0].fabric.add(drive, transport(0));
         for Shard { thread, fabric, .. } in &self.shards()[1..] {
-            fabric.add_confirmed(drive, reach(thread.index()), Arc::clone(&confirmation));
+            fabric.add_confirmed(drive, transport(thread.index()), Arc::clone(&confirmation));
         }
     }
 
@@ -383,12 +383,12 @@ impl Agent {
             self.process.spawn(local.add_thread().finish_dropped());
         }
         self.add_drive(local.id, |thread| {
-            let reach = LocalReach {
+            let transport = LocalTransport {
                 namespace: local.on_thread(thread).clone(),
                 host: self.host,
             };
             let device = local.device(thread, self.host, self.process.id);
-            Rc::new(OwnDrive { reach, device })
+            Rc::new(OwnDrive { transport, device })
         });
         let map = self.map.borrow().clone();
         self.fence_local(&local, &map).await;

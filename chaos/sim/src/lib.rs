@@ -15,7 +15,7 @@
 //! # What is simulated
 //!
 //! - Raft: `raft` provides Raft's guarantees without its messages;
-//! - the agent around the product code: `agent`, `client`, `reach`, `association` and `route` model an agent's start, its
+//! - the agent around the product code: `agent`, `client`, `transport`, `association` and `route` model an agent's start, its
 //!   session and the path of a host's command, in the same order and with the same timing as `node/agent/src`;
 //! - drives, the network, clocks and hosts: `drive`, `network`, `connection`, `process`, `host` and `multipath`, built on
 //!   [`weft_volume::testing`].
@@ -75,7 +75,6 @@ mod plan;
 mod process;
 mod protection;
 mod raft;
-mod reach;
 mod recovery;
 mod resources;
 mod route;
@@ -85,6 +84,7 @@ mod snapshots;
 mod steps;
 mod surrenders;
 mod tiers;
+mod transport;
 mod watch;
 mod withdrawals;
 mod write_marks;

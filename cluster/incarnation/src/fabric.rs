@@ -32,8 +32,8 @@ use weft_volume::seams::{Drives, Env, LEASE, Lease, Timestamp};
 
 use crate::marks::Marks;
 use crate::metadata::{Metadata, insist};
-use crate::reach::{FenceError, Reach, ReservationKey};
 use crate::time::{sleep, within};
+use crate::transport::{DriveTransport, FenceError, ReservationKey};
 pub use confirmation::Confirmation;
 use demand::{CONNECT_POLL, CONNECT_WAIT};
 pub use follower::FabricLink;
@@ -110,7 +110,7 @@ impl Standing {
 }
 
 struct Entry {
-    reach: Rc<dyn Reach>,
+    transport: Rc<dyn DriveTransport>,
     standing: Cell<Standing>,
     confirmation: Arc<Confirmation>,
     /// On a follower (a data thread after the first), when `connection` was first seen.
@@ -118,18 +118,18 @@ struct Entry {
     /// The drive's grant mark has been read, or the cluster uses no grant marks. Only then is the registration committed,
     /// which allows grants on the drive.
     is_admitted: Cell<bool>,
-    /// The [`Reach::connection_number`] for which `standing` holds.
+    /// The [`DriveTransport::connection_number`] for which `standing` holds.
     connection: Cell<Option<u64>>,
-    /// This incarnation has reached the drive through another `Reach` before, and may have been fenced on the drive since.
+    /// This incarnation has reached the drive through another `DriveTransport` before, and may have been fenced on the drive since.
     is_known: bool,
     /// The victims whose fence ended with Command Interrupted: the target timed out waiting for their commands.
     interrupted: RefCell<BTreeSet<ReservationKey>>,
 }
 
 impl Entry {
-    fn new(reach: Rc<dyn Reach>, confirmation: Arc<Confirmation>, is_known: bool) -> Self {
+    fn new(transport: Rc<dyn DriveTransport>, confirmation: Arc<Confirmation>, is_known: bool) -> Self {
         Self {
-            reach,
+            transport,
             standing: Cell::new(Standing::Unregistered),
             confirmation,
             connected_at: Cell::new(None),
@@ -209,10 +209,10 @@ impl Fabric {
     }
 
     /// Adds a drive and starts the task that checks it. Pass the result to [`Self::add_confirmed`] on the other threads.
-    pub fn add(self: &Rc<Self>, drive: DriveId, reach: Rc<dyn Reach>) -> Arc<Confirmation> {
+    pub fn add(self: &Rc<Self>, drive: DriveId, transport: Rc<dyn DriveTransport>) -> Arc<Confirmation> {
         self.remove(drive);
         let (confirmation, is_new) = (Arc::default(), self.ever_added.borrow_mut().insert(drive));
-        let entry = Rc::new(Entry::new(reach, Arc::clone(&confirmation), !is_new));
+        let entry = Rc::new(Entry::new(transport, Arc::clone(&confirmation), !is_new));
         let attendant = Self::attend(Rc::downgrade(self), drive, Rc::downgrade(&entry));
         self.entries.borrow_mut().insert(drive, entry);
         self.env.spawn(Box::pin(attendant));
@@ -349,7 +349,7 @@ impl Fabric {
                 drive.to_string(),
                 serde_json::json!({
                     "standing": entry.standing.get().label(),
-                    "reachable": entry.reach.device().is_some(),
+                    "reachable": entry.transport.device().is_some(),
                     "confirmed_ms_ago": age,
                 }),
             )
@@ -376,7 +376,7 @@ impl Fabric {
             let rests = now.since(needed_at) >= REST_AFTER
                 && confirmation.confirmed_at() >= Some(started)
                 && entry.is_admitted.get()
-                && entry.reach.connection_number().is_none();
+                && entry.transport.connection_number().is_none();
             let is_connecting = entry.standing.get() == Standing::Unregistered
                 && this.wanted.borrow().contains_key(&drive)
                 && now.since(added_at) < CONNECT_WAIT;
@@ -408,7 +408,7 @@ impl Fabric {
     /// Checks a drive once: registers if the incarnation is not registered yet, and reads the Reservation Report. A
     /// completion is ignored if `entry` has been removed or replaced in the meantime.
     async fn check(&self, drive: DriveId, entry: &Rc<Entry>) {
-        let reach = &entry.reach;
+        let transport = &entry.transport;
         let before = entry.standing.get();
         let first = |at| match entry.is_known {
             true => Standing::Returning(at),
@@ -418,7 +418,7 @@ impl Fabric {
             return;
         }
         let sent_at = self.env.now();
-        let report = self.in_time(reach.report()).await;
+        let report = self.in_time(transport.report()).await;
         if !self.is_current(drive, entry) {
             return;
         }
@@ -434,7 +434,7 @@ impl Fabric {
                 };
                 // Every incarnation tries to restore the reservation, and one success is enough.
                 if sent_at >= since.after(RESTORE_AFTER) {
-                    let restored = within(&*self.env, RESTORE_TIMEOUT, reach.restore_reservation()).await;
+                    let restored = within(&*self.env, RESTORE_TIMEOUT, transport.restore_reservation()).await;
                     if !matches!(restored, Some(Ok(()))) && self.is_current(drive, entry) {
                         tracing::debug!(%drive, "cannot restore the drive's reservation; retrying");
                         entry.set_standing(Standing::Forgot(self.env.now()));
@@ -443,7 +443,7 @@ impl Fabric {
             }
             Ok(report) => {
                 let own = (self.identity.host_id, self.identity.key);
-                let connection = reach.connection_number();
+                let connection = transport.connection_number();
                 let may_have_restarted = entry.connection.replace(connection) != connection;
                 match (report.registrants.contains(&own), entry.standing.get()) {
                     // An older list of registrants may include an incarnation that was fenced since.
@@ -492,7 +492,7 @@ impl Fabric {
         entry: &Rc<Entry>,
         standing: impl FnOnce(Timestamp) -> Standing,
     ) -> bool {
-        let registered = self.in_time(entry.reach.register(self.identity.key)).await;
+        let registered = self.in_time(entry.transport.register(self.identity.key)).await;
         if !self.is_current(drive, entry) {
             return false;
         }
@@ -500,7 +500,7 @@ impl Fabric {
             tracing::debug!(%drive, %error, "cannot register with the drive; retrying");
             return false;
         }
-        entry.connection.set(entry.reach.connection_number());
+        entry.connection.set(entry.transport.connection_number());
         self.registered(drive, entry, standing);
         true
     }
@@ -523,7 +523,7 @@ impl Fabric {
         if entry.is_admitted.get() || entry.standing.get() == Standing::Unregistered {
             return;
         }
-        let Some(device) = entry.reach.device() else {
+        let Some(device) = entry.transport.device() else {
             return;
         };
         let read = within(&*self.env, FENCE_TIMEOUT, self.marks.read(drive, &device)).await;
@@ -575,7 +575,7 @@ impl Fabric {
         let Some(entry) = self.entry(drive) else {
             return false;
         };
-        let ended = within(&*self.env, FENCE_TIMEOUT, entry.reach.unknown_writes_ended()).await;
+        let ended = within(&*self.env, FENCE_TIMEOUT, entry.transport.unknown_writes_ended()).await;
         ended == Some(true) && self.is_current(drive, &entry)
     }
 
@@ -593,18 +593,18 @@ impl Fabric {
         if entry.standing.get() != Standing::Registered {
             return Err(FenceError::NotRegistered);
         }
-        let reach = &entry.reach;
+        let transport = &entry.transport;
         self.in_time(async {
-            match reach.preempt_and_abort(self.identity.key, victim).await {
+            match transport.preempt_and_abort(self.identity.key, victim).await {
                 Ok(()) => Ok(()),
                 // "Key not found" counts as fenced, but only if the reservation is in force. After any other refusal the key
                 // may be gone and yet return when the target restarts, so the caller has to try again.
                 Err(FenceError::Conflict) => {
-                    let report = reach.report().await?;
+                    let report = transport.report().await?;
                     let absent = report.registrants.iter().all(|(_, key)| *key != victim);
                     match (report.in_force, absent) {
                         (false, _) => Err(FenceError::NotInForce),
-                        (true, true) => match reach.confirm_fence(self.identity.key, victim) {
+                        (true, true) => match transport.confirm_fence(self.identity.key, victim) {
                             Some(confirmed) => confirmed.await,
                             None if entry.interrupted.borrow().contains(&victim) => Err(FenceError::Conflict),
                             None => Ok(()),
@@ -628,13 +628,13 @@ impl Fabric {
 impl Drives for Fabric {
     fn device(&self, drive: DriveId) -> Option<Device> {
         let entry = self.entry(drive)?;
-        let is_checked = entry.connection.get() == entry.reach.connection_number()
+        let is_checked = entry.connection.get() == entry.transport.connection_number()
             && entry
                 .connected_at
                 .get()
                 .is_none_or(|at| entry.confirmation.confirmed_at() >= Some(at));
         if is_checked && entry.confirmation.is_trusted() {
-            entry.reach.device()
+            entry.transport.device()
         } else {
             None
         }

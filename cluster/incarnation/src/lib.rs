@@ -5,7 +5,7 @@
 //!  cluster map ─► ownership ─ take over, serve, hand over, delete ─► engines (weft-volume)
 //!                    │ │                                               │ Seams
 //!                    │ └─ fence ─► fabric ◄─ lease, drives ────────────┤
-//!                    │               │ Reach                           │
+//!                    │               │ DriveTransport                  │
 //!                    │            each drive: local_drive, or the      │
 //!                    │            agent's, over the wire               │
 //!                    └──────────► metadata ◄─ directory ◄──────────────┘
@@ -23,7 +23,7 @@
 //! It reads no clock and spawns on no runtime of its own: time and tasks come from [`weft_volume::seams::Env`], so that
 //! the agent runs it over tokio and the simulator over simulated time, unchanged. What is woken is woken in order.
 //!
-//! It does not speak NVMe or gRPC: how a drive is reached is [`reach::Reach`], how the metadata service is asked
+//! It does not speak NVMe or gRPC: how a drive is reached is [`transport::DriveTransport`], how the metadata service is asked
 //! [`metadata::Metadata`]. What becomes of volumes is told to an [`ownership::Observer`].
 //!
 //! [`healing`] rebuilds, drains and rebalances the bands of the volumes that it owns, and [`scrub`] verifies them.
@@ -50,7 +50,6 @@ mod marks;
 pub mod metadata;
 pub mod ownership;
 pub mod published;
-pub mod reach;
 pub mod recovery;
 pub mod reservations;
 pub mod scan_sets;
@@ -58,4 +57,5 @@ pub mod scrub;
 mod strays;
 pub mod threads;
 mod time;
+pub mod transport;
 pub mod write_marks;

@@ -13,20 +13,20 @@ use weft_state::map::{Cluster, ClusterMap, DriveHome, Incarnation, Registration}
 use weft_target::reservation::table::Refused;
 use weft_target::reservation::{ReservationError, ReservedNamespace};
 
-use crate::reach::{FenceError, Reach, ReservationKey, ReservationReport};
+use crate::transport::{DriveTransport, FenceError, ReservationKey, ReservationReport};
 
 /// The reservation every drive of a cluster holds (`docs/design/overview.md`, "Registration").
 pub const RESERVATION: ReservationType = ReservationType::WriteExclusiveAllRegistrants;
 
 /// This incarnation's access to a drive of its own server.
-pub struct LocalReach {
+pub struct LocalTransport {
     /// The drive, behind its reservation check.
     pub namespace: ReservedNamespace,
     /// This incarnation's NVMe Host Identifier.
     pub host: HostId,
 }
 
-impl Reach for LocalReach {
+impl DriveTransport for LocalTransport {
     fn device(&self) -> Option<Device> {
         Some(self.namespace.local(self.host))
     }

@@ -12,7 +12,7 @@ use weft_volume::seams::{Env, Timestamp};
 
 use super::{Confirmation, Entry, Fabric, IncarnationIdentity, LEASE_CHECK};
 use crate::marks::{Checks, Marks, note_grant};
-use crate::reach::{FenceError, Reach, ReservationKey};
+use crate::transport::{DriveTransport, FenceError, ReservationKey};
 
 /// What another thread needs to make a [`Fabric::follower`].
 #[derive(Clone, Debug)]
@@ -82,10 +82,10 @@ impl Fabric {
     pub fn add_confirmed(
         self: &Rc<Self>,
         drive: DriveId,
-        reach: Rc<dyn Reach>,
+        transport: Rc<dyn DriveTransport>,
         confirmation: Arc<Confirmation>,
     ) {
-        let entry = Rc::new(Entry::new(reach, confirmation, false));
+        let entry = Rc::new(Entry::new(transport, confirmation, false));
         let task = Self::keep_connected(Rc::downgrade(self), Rc::downgrade(&entry));
         self.entries.borrow_mut().insert(drive, entry);
         self.env.spawn(Box::pin(task));
@@ -95,13 +95,13 @@ impl Fabric {
     /// first thread has succeeded that was sent later, and so has reached the same life of the target.
     async fn keep_connected(fabric: Weak<Self>, entry: Weak<Entry>) {
         while let Some((this, entry)) = fabric.upgrade().zip(entry.upgrade()) {
-            let reach = &entry.reach;
-            let is_new = || entry.connection.get() != reach.connection_number();
-            if (reach.device().is_none() || is_new())
-                && this.in_time(reach.report()).await.is_ok()
+            let transport = &entry.transport;
+            let is_new = || entry.connection.get() != transport.connection_number();
+            if (transport.device().is_none() || is_new())
+                && this.in_time(transport.report()).await.is_ok()
                 && is_new()
             {
-                entry.connection.set(reach.connection_number());
+                entry.connection.set(transport.connection_number());
                 entry.connected_at.set(Some(this.env.now()));
             }
             let next = this.env.sleep_until(this.next_multiple(LEASE_CHECK));

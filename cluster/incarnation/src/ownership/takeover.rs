@@ -21,7 +21,7 @@ use super::admission::Urgency;
 use super::ending::Cause;
 use super::{LEASE_AND_DRIFT, Ownership, Parts, Step, describe, tiers};
 use crate::metadata::RETRY;
-use crate::reach::ReservationKey;
+use crate::transport::ReservationKey;
 
 /// Between two attempts to open a volume that cannot be read: an operator has to act.
 const UNREADABLE_RETRY: Duration = Duration::from_secs(5);

@@ -11,7 +11,7 @@ use weft_block::memory::MemoryDrive;
 use weft_incarnation::fabric::{Fabric, IncarnationIdentity};
 use weft_incarnation::metadata::{Metadata, ReplyFuture};
 use weft_incarnation::published::Published;
-use weft_incarnation::reach::{FenceError, Reach, ReservationKey, ReservationReport};
+use weft_incarnation::transport::{DriveTransport, FenceError, ReservationKey, ReservationReport};
 use weft_proto::band::{Band, EpochGrant, Replacement};
 use weft_proto::id::{DriveId, HostId, IncarnationId, VolumeId};
 use weft_state::command::ReplacementRequest;
@@ -85,7 +85,7 @@ impl Told {
 /// The way to it.
 struct Way(Rc<Told>);
 
-impl Reach for Way {
+impl DriveTransport for Way {
     fn device(&self) -> Option<Device> {
         Some(MemoryDrive::new(4096, 16))
     }

@@ -16,7 +16,7 @@ use weft_incarnation::fabric::{Fabric, IncarnationIdentity};
 use weft_incarnation::metadata::{Metadata, MetadataError, ReplyFuture};
 use weft_incarnation::ownership::{Observer, Ownership, Parts};
 use weft_incarnation::published::Published;
-use weft_incarnation::reach::{FenceError, Reach, ReservationKey, ReservationReport};
+use weft_incarnation::transport::{DriveTransport, FenceError, ReservationKey, ReservationReport};
 use weft_proto::band::{Band, EpochGrant, Geometry, Replacement};
 use weft_proto::id::{ClusterId, DriveId, DriveUuid, Epoch, HostId, IncarnationId, NodeId, PoolId, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba};
@@ -131,7 +131,7 @@ struct Willing {
 
 type Fenced<T> = LocalBoxFuture<'static, Result<T, FenceError>>;
 
-impl Reach for Willing {
+impl DriveTransport for Willing {
     fn device(&self) -> Option<Device> {
         (!self.cut.get()).then(|| Rc::clone(&self.device))
     }

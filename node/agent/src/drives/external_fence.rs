@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{LocalBoxFuture, Shared};
 use tokio::time::Instant;
-use weft_incarnation::reach::{FenceError, ReservationKey};
+use weft_incarnation::transport::{FenceError, ReservationKey};
 use weft_proto::id::{DriveId, HostId, IncarnationId};
 use weft_state::ClusterMap;
 

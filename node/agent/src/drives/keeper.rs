@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use weft_block::label::{self, Overwrite};
 use weft_incarnation::fabric::Fabric;
-use weft_incarnation::reach::Reach as _;
+use weft_incarnation::transport::DriveTransport as _;
 use weft_incarnation::write_marks;
 use weft_proto::id::{DriveId, HostId};
 use weft_security::unix_now;

@@ -13,7 +13,7 @@ use weft_block::drive::{Health, names};
 use weft_block::label::Overwrite;
 use weft_client::view;
 use weft_common::supervisor;
-use weft_incarnation::local_drive::{self, LocalReach};
+use weft_incarnation::local_drive::{self, LocalTransport};
 use weft_proto::id::DriveId;
 use weft_proto::nvme::reservation::PersistChange;
 use weft_proto::units::{MIB, format_bytes};
@@ -467,7 +467,7 @@ impl LocalDrives {
         }
         let marks = upkeep::check_write_mark(&self.records, known.id, local).await;
         let identity = self.records.identity;
-        let transport = Rc::new(LocalReach {
+        let transport = Rc::new(LocalTransport {
             namespace: namespace.clone(),
             host: identity.host_id,
         });

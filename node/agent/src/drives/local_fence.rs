@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weft_incarnation::local_drive;
-use weft_incarnation::reach::ReservationKey;
+use weft_incarnation::transport::ReservationKey;
 use weft_proto::id::DriveId;
 use weft_state::{ClusterMap, Command};
 use weft_target::reservation::ReservedNamespace;

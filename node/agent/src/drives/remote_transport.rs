@@ -14,7 +14,7 @@ use weft_block::label::{self, LabelError};
 use weft_block::{BlockDevice as _, Device};
 use weft_incarnation::fabric::FENCE_TIMEOUT;
 use weft_incarnation::local_drive::{RESERVATION, reservation_report};
-use weft_incarnation::reach::{FenceError, Reach, ReservationKey, ReservationReport};
+use weft_incarnation::transport::{DriveTransport, FenceError, ReservationKey, ReservationReport};
 use weft_initiator::{ConnectOptions, Controller, RemoteDrive, ReservationError};
 use weft_proto::id::{DriveId, DriveUuid, IncarnationId};
 use weft_proto::units::MIB;
@@ -32,7 +32,7 @@ const EXTERNAL_PREEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval at which an external namespace that was refused is checked again. An operator may have repaired it.
 const REFUSAL_RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Implements [`Reach`] for a drive over NVMe/TCP.
+/// Implements [`DriveTransport`] for a drive over NVMe/TCP.
 pub(crate) struct RemoteTransport {
     connection: RefCell<Rc<Connection>>,
     external: Option<ExternalDrive>,
@@ -254,7 +254,7 @@ impl RemoteTransport {
     }
 }
 
-impl Reach for RemoteTransport {
+impl DriveTransport for RemoteTransport {
     fn device(&self) -> Option<Device> {
         let connection = self.connection.borrow();
         if connection.is_expected_drive() != Some(true) {

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use weft_block::label::Overwrite;
 use weft_client::view;
 use weft_common::supervisor;
-use weft_incarnation::reach::Reach as _;
+use weft_incarnation::transport::DriveTransport as _;
 use weft_proto::id::DriveId;
 use weft_state::map::{ClusterMap, DriveHome};
 use weft_state::report::AgentReport;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use weft_block::drive::SharedDrive;
 use weft_incarnation::fabric::Confirmation;
-use weft_incarnation::local_drive::LocalReach;
+use weft_incarnation::local_drive::LocalTransport;
 use weft_initiator::ConnectOptions;
 use weft_proto::id::DriveId;
 use weft_target::reservation::{ReservedNamespace, SharedReservations};
@@ -34,12 +34,12 @@ impl Shard {
     ) -> ReservedNamespace {
         let namespace = ReservedNamespace::join(drive.join().device(), reservations);
         tokio::task::spawn_local(namespace.finish_dropped());
-        let reach = LocalReach {
+        let transport = LocalTransport {
             namespace: namespace.clone(),
             host: self.fabric.identity().host_id,
         };
         self.remote.borrow_mut().remove(&id);
-        self.fabric.add_confirmed(id, Rc::new(reach), confirmation);
+        self.fabric.add_confirmed(id, Rc::new(transport), confirmation);
         namespace
     }
 

@@ -10,7 +10,7 @@ use weft_proto::id::HostId;
 ///
 /// Drives hold a *Write Exclusive – All Registrants* reservation, which persists through power loss if the drive supports
 /// that.
-pub trait Reach {
+pub trait DriveTransport {
     /// Returns the device for I/O, or `None` while the drive is unreachable.
     fn device(&self) -> Option<Device>;
 

@@ -7,8 +7,8 @@ use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use weft_block::Device;
 use weft_incarnation::fabric::FENCE_TIMEOUT;
-use weft_incarnation::local_drive::LocalReach;
-use weft_incarnation::reach::{FenceError, Reach, ReservationKey, ReservationReport};
+use weft_incarnation::local_drive::LocalTransport;
+use weft_incarnation::transport::{DriveTransport, FenceError, ReservationKey, ReservationReport};
 use weft_volume::testing::lossy::lossy_channel;
 
 use super::drive::RemoteDrive;
@@ -17,30 +17,30 @@ type Fenced<T> = LocalBoxFuture<'static, Result<T, FenceError>>;
 
 /// The drive of the agent's own server.
 pub(super) struct OwnDrive {
-    pub(super) reach: LocalReach,
+    pub(super) transport: LocalTransport,
     /// Says who sends, for those who watch.
     pub(super) device: Device,
 }
 
-impl Reach for OwnDrive {
+impl DriveTransport for OwnDrive {
     fn device(&self) -> Option<Device> {
         Some(Rc::clone(&self.device))
     }
 
     fn register(&self, own: ReservationKey) -> Fenced<()> {
-        self.reach.register(own)
+        self.transport.register(own)
     }
 
     fn report(&self) -> Fenced<ReservationReport> {
-        self.reach.report()
+        self.transport.report()
     }
 
     fn preempt_and_abort(&self, own: ReservationKey, victim: ReservationKey) -> Fenced<()> {
-        self.reach.preempt_and_abort(own, victim)
+        self.transport.preempt_and_abort(own, victim)
     }
 
     fn unknown_writes_ended(&self) -> LocalBoxFuture<'static, bool> {
-        self.reach.unknown_writes_ended()
+        self.transport.unknown_writes_ended()
     }
 }
 
@@ -49,7 +49,7 @@ pub(super) struct OtherDrive(pub(super) Rc<RemoteDrive>);
 
 impl OtherDrive {
     /// Has `command` done where the drive is, after a reconnect if one is needed. The completion says whether it is reached.
-    fn there<T: 'static>(&self, command: impl FnOnce(LocalReach) -> Fenced<T> + 'static) -> Fenced<T> {
+    fn there<T: 'static>(&self, command: impl FnOnce(LocalTransport) -> Fenced<T> + 'static) -> Fenced<T> {
         let drive = Rc::clone(&self.0);
         let (giver, completion) = lossy_channel();
         self.0.process.spawn(async move {
@@ -60,7 +60,7 @@ impl OtherDrive {
             let (host, thread) = (drive.host, drive.serving_thread());
             let called = drive.call(association, FENCE_TIMEOUT, move |local| {
                 let namespace = local.on_thread(thread).clone();
-                command(LocalReach { namespace, host })
+                command(LocalTransport { namespace, host })
             });
             let result = called.await.unwrap_or(Err(FenceError::Unreachable));
             drive.set_responds(!matches!(result, Err(FenceError::Unreachable)));
@@ -70,21 +70,21 @@ impl OtherDrive {
     }
 }
 
-impl Reach for OtherDrive {
+impl DriveTransport for OtherDrive {
     fn device(&self) -> Option<Device> {
         self.0.is_connected().then(|| Rc::clone(&self.0) as Device)
     }
 
     fn register(&self, own: ReservationKey) -> Fenced<()> {
-        self.there(move |reach| reach.register(own))
+        self.there(move |transport| transport.register(own))
     }
 
     fn report(&self) -> Fenced<ReservationReport> {
-        self.there(|reach| reach.report())
+        self.there(|transport| transport.report())
     }
 
     fn preempt_and_abort(&self, own: ReservationKey, victim: ReservationKey) -> Fenced<()> {
-        self.there(move |reach| reach.preempt_and_abort(own, victim))
+        self.there(move |transport| transport.preempt_and_abort(own, victim))
     }
 
     /// As the initiator's `confirm_association`.
