@@ -31,7 +31,7 @@ pub(crate) type Outcome = Result<Completion, CommandError>;
 pub(crate) type PendingCompletion = reply::Receiver<Outcome>;
 
 /// Most reads of the socket in one poll of the task, so that other tasks get to run. A guess.
-const READS_PER_TURN: usize = 8;
+const READS_PER_ITERATION: usize = 8;
 
 #[expect(
     clippy::large_enum_variant,
@@ -184,7 +184,7 @@ impl Connection {
 
     /// Finishes one poll of the task, after the transport has sent and received what it could: checks the timer and delivers
     /// outcomes. Ready when the connection has ended.
-    fn end_turn(&self, cx: &mut Context<'_>, timer: &mut Timer, has_more: bool) -> Poll<()> {
+    fn end_iteration(&self, cx: &mut Context<'_>, timer: &mut Timer, has_more: bool) -> Poll<()> {
         let queue = &mut *self.queue.borrow_mut();
         if queue.closed().is_none() {
             timer.check(cx, queue);
@@ -205,28 +205,30 @@ impl Connection {
 
 async fn drive_rdma(connection: Rc<Connection>) {
     let mut timer = Timer::new();
-    let turn = |cx: &mut Context<'_>| {
+    let iteration = |cx: &mut Context<'_>| {
         let mut has_more = false;
         if let Queue::Rdma(commands) = &mut *connection.queue.borrow_mut() {
-            let rounds = (0..READS_PER_TURN).take_while(|_| commands.exchange(cx)).count();
+            let rounds = (0..READS_PER_ITERATION)
+                .take_while(|_| commands.exchange(cx))
+                .count();
             if rounds > 0 {
                 note_reply();
             }
-            has_more = rounds == READS_PER_TURN;
+            has_more = rounds == READS_PER_ITERATION;
         }
-        connection.end_turn(cx, &mut timer, has_more)
+        connection.end_iteration(cx, &mut timer, has_more)
     };
-    poll_fn(turn).await;
+    poll_fn(iteration).await;
 }
 
 async fn drive(connection: Rc<Connection>, stream: Stream) {
     let mut socket = Socket {
         stream: LendingStream::new(stream, Kind::Initiator),
-        look_is_due: false,
+        poll_is_due: false,
     };
     socket.stream.allow_lending();
     let mut timer = Timer::new();
-    let turn = |cx: &mut Context<'_>| {
+    let iteration = |cx: &mut Context<'_>| {
         let mut has_more = false;
         if let Queue::Tcp(queue) = &mut *connection.queue.borrow_mut() {
             // Send the submitted commands first.
@@ -237,15 +239,15 @@ async fn drive(connection: Rc<Connection>, stream: Stream) {
                 queue.0.wire.hand_over(cx, &mut socket.stream);
             }
             // The only host that this thread serves is probably waiting for exactly this completion, so busy-poll for it.
-            socket.look_is_due = connection.is_urgent.get() && queue.outstanding() == 1 && serves_one();
+            socket.poll_is_due = connection.is_urgent.get() && queue.outstanding() == 1 && serves_one();
         }
-        if socket.look_is_due {
+        if socket.poll_is_due {
             // Has this task polled again after the next poll of the event queue.
             let _ = pin!(yield_now()).poll(cx);
         }
-        connection.end_turn(cx, &mut timer, has_more)
+        connection.end_iteration(cx, &mut timer, has_more)
     };
-    poll_fn(turn).await;
+    poll_fn(iteration).await;
     let is_orderly = matches!(
         connection.closed(),
         // No caller waits for a command, or a TermReq is on its way to the controller.
@@ -261,7 +263,7 @@ async fn drive(connection: Rc<Connection>, stream: Stream) {
 struct Socket {
     stream: LendingStream,
     /// The next read tries the socket without waiting for the event queue to report it as readable.
-    look_is_due: bool,
+    poll_is_due: bool,
 }
 
 impl Socket {
@@ -284,7 +286,7 @@ impl Socket {
 
     /// Reads and parses the bytes that have arrived. Returns whether the socket may have more.
     fn read(&mut self, cx: &mut Context<'_>, queue: &mut HostQueue<Reply<Outcome>>) -> bool {
-        for _ in 0..READS_PER_TURN {
+        for _ in 0..READS_PER_ITERATION {
             if queue.closed().is_some() {
                 return false;
             }
@@ -313,7 +315,7 @@ impl Socket {
         if let Poll::Ready(bytes) = queue.0.wire.poll_receive(cx, &mut self.stream)? {
             return Poll::Ready(Ok(bytes > 0));
         }
-        if std::mem::take(&mut self.look_is_due)
+        if std::mem::take(&mut self.poll_is_due)
             && let Some(stream) = self.stream.idle()
             && stream.try_receive(queue.socket_buffer(), 1)?
         {

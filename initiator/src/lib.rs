@@ -9,7 +9,7 @@
 //!             │
 //!        Association                the queues of one controller, keep alive, events
 //!             │
-//!        Connection                 a socket or an RDMA endpoint, and its task: one batch a turn
+//!        Connection                 a socket or an RDMA endpoint, and its task: one batch per iteration
 //!             │
 //!          qpair                    commands and their slots, above the wire of each transport
 //! ```

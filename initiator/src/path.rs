@@ -112,7 +112,7 @@ struct Shared {
     /// The operations that wait for the next association. `Some` while the association is being replaced.
     held: RefCell<Option<Vec<Held>>>,
     /// Wakes the task to read the ANA state.
-    look: Notify,
+    poll_ana: Notify,
     /// Called after any change that may make a path usable or unusable.
     changed: Rc<dyn Fn()>,
     /// Called for each reservation notification. With `None`, the notification log page is not read.
@@ -150,7 +150,7 @@ impl Path {
             command_quiesce: Cell::default(),
             in_doubt: Cell::new(false),
             held: RefCell::default(),
-            look: Notify::new(),
+            poll_ana: Notify::new(),
             changed,
             notified: RefCell::default(),
         });
@@ -211,7 +211,7 @@ impl Path {
     /// Marks the ANA state as in doubt after a failed command, so that the path is not chosen until the state is read again.
     pub(crate) fn doubt(&self) {
         self.shared.in_doubt.set(true);
-        self.shared.look.notify_one();
+        self.shared.poll_ana.notify_one();
     }
 }
 
@@ -358,7 +358,7 @@ async fn serve(path: &Shared, live: Live, mut events: Events) -> Option<Disconne
                 live.controller.abandon(CloseReason::Disconnected);
                 return None;
             }
-            () = path.look.notified() => Some(AsyncEvent::ANA_CHANGE),
+            () = path.poll_ana.notified() => Some(AsyncEvent::ANA_CHANGE),
             () = tokio::time::sleep(UNSETTLED_POLL), if !settled => Some(AsyncEvent::ANA_CHANGE),
             event = events.next() => event,
         };

@@ -88,9 +88,9 @@ impl Inner {
 
 impl Shared {
     /// Looks at the state, between two commands.
-    pub(crate) fn read<T>(&self, look: impl FnOnce(&ClusterState) -> T) -> T {
+    pub(crate) fn read<T>(&self, visit: impl FnOnce(&ClusterState) -> T) -> T {
         // A panic while applying leaves the lock poisoned and stops the member; what was applied before is whole.
-        look(&self.inner.read().unwrap_or_else(PoisonError::into_inner).state)
+        visit(&self.inner.read().unwrap_or_else(PoisonError::into_inner).state)
     }
 
     /// The cluster's level, as far as this member has applied the log.

@@ -43,7 +43,7 @@ use crate::running_set::RunningSet;
 use crate::silence::{Heard, ReadEmpty};
 
 /// Most reads in one iteration, before completions are sent.
-const READS_PER_TURN: usize = 4;
+const READS_PER_ITERATION: usize = 4;
 
 /// With more unsent bytes than this, no further command is started. So a host that does not read its completions cannot make
 /// the target buffer ever more completions.
@@ -56,7 +56,7 @@ const TRANSMIT_BYTES_MAX: usize = 8 << 20;
 const REPLY_BYTES_MAX: usize = 8 << 20;
 
 /// Most iterations before the task yields, so that a host that never stops sending cannot monopolise the thread.
-const TURNS_MAX: usize = 8;
+const ITERATIONS_MAX: usize = 8;
 
 /// The state of a connection is normally known from the last poll of the event queue. After a pause this long, in which the
 /// process may have been stopped, the kernel is asked instead.
@@ -250,7 +250,7 @@ impl<X: Transport> Connection<X> {
             return Poll::Ready(Ok(()));
         }
         self.shutting_down = self.shutting_down || self.shutdown.as_mut().poll(cx).is_ready();
-        for _ in 0..TURNS_MAX {
+        for _ in 0..ITERATIONS_MAX {
             let is_io_queue = matches!(&self.queue, Some(Queue { qid: 1.., .. }));
             self.check_closed(cx);
             let mut progress = self.poll_timer(cx);
@@ -283,7 +283,7 @@ impl<X: Transport> Connection<X> {
             // Once an I/O queue's socket is drained, every event that the queue waits for wakes the task. Another iteration
             // would find nothing to do.
             if !progress || (is_io_queue && self.is_drained && !self.qpair.is_closing()) {
-                if self.looks_itself() {
+                if self.polls_itself() {
                     // Schedules this task to run again after the next poll of the event queue.
                     let _ = pin!(yield_now()).poll(cx);
                 }
@@ -365,7 +365,7 @@ impl<X: Transport> Connection<X> {
     fn poll_read(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         let mut progress = false;
         self.is_drained = false;
-        for _ in 0..READS_PER_TURN {
+        for _ in 0..READS_PER_ITERATION {
             if self.qpair.is_closing() || self.shutting_down || self.moving.is_some() || self.is_full() {
                 break;
             }
@@ -378,7 +378,7 @@ impl<X: Transport> Connection<X> {
             self.delayed_since = self.delayed_since.or(self.transport.take_delay());
             let received = match polled {
                 Poll::Ready(received) => received,
-                Poll::Pending if !progress && self.looks_itself() && self.transport.try_receive()? => {
+                Poll::Pending if !progress && self.polls_itself() && self.transport.try_receive()? => {
                     Received::Traffic
                 }
                 Poll::Pending => {
@@ -427,7 +427,7 @@ impl<X: Transport> Connection<X> {
 
     /// Whether this connection busy-polls its socket instead of waiting for readiness. The connection must be the thread's
     /// only source of work, and have no command in execution and nothing to send.
-    fn looks_itself(&mut self) -> bool {
+    fn polls_itself(&mut self) -> bool {
         self.source.is_alone()
             && !self.transport.may_move()
             && self.running.is_empty()

@@ -18,7 +18,7 @@ pub(crate) struct RunningSet<F> {
     places: Vec<Place<F>>,
     /// Places without a future.
     free: Vec<usize>,
-    /// Places to look at, some of them perhaps in vain.
+    /// Places to poll, some of them perhaps in vain.
     due: VecDeque<usize>,
     called: Arc<Called>,
 }
@@ -95,7 +95,7 @@ impl<F: Future + Unpin> RunningSet<F> {
         self.len() == 0
     }
 
-    /// Adds a future, for the next [`Self::poll_next`] to look at.
+    /// Adds a future, for the next [`Self::poll_next`] to poll.
     pub(crate) fn push(&mut self, future: F) {
         let index = match self.free.pop() {
             Some(index) => {
@@ -125,7 +125,7 @@ impl<F: Future + Unpin> RunningSet<F> {
         }
         // Futures that call themselves again and again do not keep others of this thread from their turn. Twice, as a
         // former future's waker may call a place too.
-        let mut looks = 2 * self.len();
+        let mut polls = 2 * self.len();
         loop {
             let Some(index) = self.due.pop_front() else {
                 let mut calls = self.called.lock();
@@ -145,7 +145,7 @@ impl<F: Future + Unpin> RunningSet<F> {
                 }
                 continue;
             };
-            if looks == 0 {
+            if polls == 0 {
                 self.due.push_front(index);
                 context.waker().wake_by_ref();
                 return Poll::Pending;
@@ -163,7 +163,7 @@ impl<F: Future + Unpin> RunningSet<F> {
                 self.shrink();
                 return Poll::Ready(Some(output));
             }
-            looks -= 1;
+            polls -= 1;
         }
     }
 

@@ -64,7 +64,7 @@ pub enum Doorbells {
     /// does. An idle controller costs nothing.
     #[default]
     Trapped,
-    /// In a page that the monitor maps into the guest: no driver ever traps. The thread looks at that page without a
+    /// In a page that the monitor maps into the guest: no driver ever traps. The thread polls that page without a
     /// pause as long as the controller is enabled, which takes a core. Such a controller has no Doorbell Buffer Config.
     Mapped,
 }

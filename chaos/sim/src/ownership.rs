@@ -17,7 +17,7 @@ use super::agent::{Agent, Recovering, Serving};
 use super::client::Service;
 use super::steps::Step;
 
-/// Between two looks at whether compaction moves anything.
+/// Between two polls of whether compaction moves anything.
 const COMPACTION_POLL: Duration = Duration::from_millis(50);
 
 /// Weak, because the agent holds what holds this.

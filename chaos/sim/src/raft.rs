@@ -116,8 +116,8 @@ impl Raft {
     }
 
     /// Reads the committed state. Only the checks and the harness may do this, and never a simulated agent.
-    pub(super) fn inspect<T>(&self, look: impl FnOnce(&ClusterState) -> T) -> T {
-        look(&self.state.borrow())
+    pub(super) fn inspect<T>(&self, visit: impl FnOnce(&ClusterState) -> T) -> T {
+        visit(&self.state.borrow())
     }
 
     /// Sets a smaller window than an operator could, since the simulator's chunks and roots are small. Call it right after

@@ -106,10 +106,10 @@ impl Operator {
         self.host.process.sleep(pause).await;
     }
 
-    /// Polls the committed map until `look` returns a value.
-    pub(super) async fn wait_for<T>(&self, look: impl Fn(&ClusterMap) -> Option<T>) -> T {
+    /// Polls the committed map until `poll` returns a value.
+    pub(super) async fn wait_for<T>(&self, poll: impl Fn(&ClusterMap) -> Option<T>) -> T {
         loop {
-            if let Some(found) = self.host.cluster.raft.inspect(|state| look(&state.map)) {
+            if let Some(found) = self.host.cluster.raft.inspect(|state| poll(&state.map)) {
                 return found;
             }
             self.host.process.sleep(POLL).await;

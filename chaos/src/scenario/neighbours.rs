@@ -111,16 +111,16 @@ pub(super) fn run(cluster: &mut Cluster, directory: &Path, duration: Duration) -
     let began = cluster.load.now();
     let mut longest_delay: f64 = 0.0;
     while cluster.load.now() - began < duration {
-        let look_at = cluster.load.now() + POLL_INTERVAL;
+        let poll_at = cluster.load.now() + POLL_INTERVAL;
         cluster.wait_until("the next look at the agents", |cluster| {
-            Ok(cluster.load.now() >= look_at)
+            Ok(cluster.load.now() >= poll_at)
         })?;
         let now = cluster.incarnations()?;
         let restarted = incarnations
             .iter()
             .filter(|(node, incarnation)| now.get(node) != Some(incarnation));
         let restarted = Vec::from_iter(restarted.map(|(node, _)| cluster.name(*node)));
-        let elapsed = format_duration(Duration::from_secs((look_at - began).as_secs()));
+        let elapsed = format_duration(Duration::from_secs((poll_at - began).as_secs()));
         ensure!(
             restarted.is_empty(),
             "declared dead or restarted within {elapsed}: {}",

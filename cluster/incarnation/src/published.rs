@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_waits_is_listed_once_however_often_he_looks() {
+    fn who_waits_is_listed_once_however_often_it_polls() {
         let published = Published::new(1);
         let mut subscriber = published.subscribe();
         subscriber.borrow_and_update();

@@ -23,7 +23,7 @@ const ALIGNMENT: u32 = 64;
 /// Shorter data is not worth a buffer that is aligned for direct I/O.
 const ALIGNED_BYTES_MIN: usize = 4096;
 
-/// How often a thread that polls looks at the completion queue in vain before it asks for an interrupt.
+/// How often a busy-polling thread polls the completion queue in vain before it asks for an interrupt.
 const POLLS: u8 = 32;
 
 /// The sizes of a [`Queue`].
@@ -68,7 +68,7 @@ pub struct Queue<C> {
     completions: Vec<Completion>,
     /// A failure that waits until the completions before it have been seen.
     failure: Option<io::Error>,
-    looks_left: u8,
+    polls_left: u8,
     sends: Counter,
     reads: Counter,
     writes: Counter,
@@ -114,7 +114,7 @@ impl<C> Queue<C> {
             completed: 0,
             completions: Vec::new(),
             failure: None,
-            looks_left: 0,
+            polls_left: 0,
             sends: counter!(WORK_REQUESTS, "op" => "send"),
             reads: counter!(WORK_REQUESTS, "op" => "read"),
             writes: counter!(WORK_REQUESTS, "op" => "write"),
@@ -137,9 +137,9 @@ impl<C> Queue<C> {
         if self.take_completions() {
             return Poll::Ready(Ok(()));
         }
-        if self.looks_left > 0 && is_polling() {
-            self.looks_left -= 1;
-            // Wakes this task after the runtime's next look at its event queue.
+        if self.polls_left > 0 && is_polling() {
+            self.polls_left -= 1;
+            // Wakes this task after the runtime's next poll of its event queue.
             let _ = pin!(tokio::task::yield_now()).poll(cx);
         } else {
             self.endpoint.request_notification(cx)?;
@@ -170,7 +170,7 @@ impl<C> Queue<C> {
                 Completion::Received(bytes) => self.messages.push_back(bytes),
             }
         }
-        self.looks_left = POLLS;
+        self.polls_left = POLLS;
         true
     }
 

@@ -44,7 +44,7 @@ const RDMA_QUEUE_TIME: Duration = Duration::from_secs(3);
 /// many lead to the next. Without this, a busy target would get ever new attempts, of which none completes.
 const TIMEOUTS_PER_CONNECT: u32 = 5;
 
-/// Between two looks at CSTS.
+/// Between two polls of CSTS.
 pub(super) const READY_POLL: Duration = Duration::from_millis(5);
 
 /// Connects, enables the controller, identifies it and opens its I/O queues. Dropped on the way, it leaves nothing

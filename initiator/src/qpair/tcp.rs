@@ -118,7 +118,7 @@ impl TcpWire {
         result
     }
 
-    /// Ends a turn of `stream`.
+    /// Ends an iteration of `stream`.
     #[inline]
     pub(crate) fn hand_over(&mut self, cx: &mut Context<'_>, stream: &mut LendingStream) {
         let queued = self.transmit.len();

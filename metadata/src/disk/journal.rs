@@ -38,8 +38,8 @@ impl Effect {
 /// By the directory that a test watches. Of all threads: the log has one of its own.
 static JOURNALS: Mutex<BTreeMap<PathBuf, Vec<Effect>>> = Mutex::new(BTreeMap::new());
 
-fn with<T>(look: impl FnOnce(&mut BTreeMap<PathBuf, Vec<Effect>>) -> T) -> T {
-    look(&mut JOURNALS.lock().unwrap_or_else(PoisonError::into_inner))
+fn with<T>(visit: impl FnOnce(&mut BTreeMap<PathBuf, Vec<Effect>>) -> T) -> T {
+    visit(&mut JOURNALS.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
 pub(super) fn note(effect: Effect) {

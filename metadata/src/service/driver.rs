@@ -24,9 +24,9 @@ use super::{RaftGroup, has_stopped, successor};
 use crate::metrics;
 use crate::store::Shared;
 
-/// Until a leader that could not be confirmed looks again.
+/// Until a leader that could not be confirmed polls again.
 const UNCONFIRMED: Duration = Duration::from_millis(50);
-/// Between two looks at how full the pools are.
+/// Between two polls of how full the pools are.
 const SPACE_POLL: Duration = Duration::from_secs(5);
 /// Until a probed control port counts as one that does not refuse.
 const PROBE: Duration = Duration::from_millis(500);

@@ -26,7 +26,7 @@ use plan::{Change, next_change};
 
 /// Between steps of a membership that is not yet as wanted.
 const MEMBERSHIP_STEP: Duration = Duration::from_millis(50);
-/// Between looks at the membership.
+/// Between polls of the membership.
 const MEMBERSHIP_TICK: Duration = HEARTBEAT.saturating_mul(2);
 /// A member that has been silent for longer does not respond now. Some eight heartbeats.
 const RESPONSIVE_WITHIN: Duration = Duration::from_secs(1);

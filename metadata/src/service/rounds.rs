@@ -1,4 +1,4 @@
-//! The leader's rounds: it asks all sessions for their heartbeats at the same moments, and has its own look then.
+//! The leader's rounds: it asks all sessions for their heartbeats at the same moments, and has its own poll then.
 //!
 //! A leader that has nothing else to do pays for waking up, with cold caches, many times what a heartbeat costs. Nothing
 //! rests on it: a session that is told nothing, or late, beats at its own pace (`docs/design/metadata.md`).

@@ -35,7 +35,7 @@ const LINE_INTERVAL: Duration = Duration::from_secs(2);
 /// The rate is the average over this time. Guessed: several reports of each agent.
 const RATE_WINDOW: Duration = Duration::from_secs(15);
 
-/// One look at unfinished work.
+/// One poll of unfinished work.
 pub(super) struct Progress {
     remaining_bytes: u64,
     /// What else is left.
@@ -99,13 +99,13 @@ impl Wait {
         })
     }
 
-    /// Calls `look` once the next poll is due, and again for as long as the cluster is unreachable.
+    /// Calls `query` once the next poll is due, and again for as long as the cluster is unreachable.
     ///
     /// # Errors
-    /// Any other error of `look`, the timeout, or a signal.
-    pub(super) async fn poll<T>(&mut self, look: impl AsyncFn() -> weft_client::Result<T>) -> Result<T> {
+    /// Any other error of `query`, the timeout, or a signal.
+    pub(super) async fn poll<T>(&mut self, query: impl AsyncFn() -> weft_client::Result<T>) -> Result<T> {
         loop {
-            match self.poll_once(look()).await {
+            match self.poll_once(query()).await {
                 Err(failure) if let Ok((Exit::Unreachable, message)) = failure.error() => {
                     self.set_blocked(Some(format!("waiting for the cluster: {message}")));
                 }
@@ -114,14 +114,14 @@ impl Wait {
         }
     }
 
-    /// Runs `look` once the next poll is due.
+    /// Runs `query` once the next poll is due.
     pub(super) async fn poll_once<T>(
         &mut self,
-        look: impl Future<Output = weft_client::Result<T>>,
+        query: impl Future<Output = weft_client::Result<T>>,
     ) -> Result<T> {
         let attempt = async {
             tokio::time::sleep_until(self.next_poll).await;
-            look.await
+            query.await
         };
         let left = self
             .timeout

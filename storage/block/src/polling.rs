@@ -21,7 +21,7 @@ use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 pub(crate) use socket::receive_into;
-pub use socket::{look, receive};
+pub use socket::{poll_socket, receive};
 
 /// How long a data thread polls after the last activity, by default.
 ///
@@ -173,12 +173,12 @@ pub async fn keep_awake(span: Duration) {
     let mut arrived: Option<Instant> = None;
     let mut in_vain = 0;
     let mut others = Others::default();
-    let mut looked_at: Option<Instant> = None;
+    let mut polled_at: Option<Instant> = None;
     loop {
         let now = Instant::now();
         let fresh = ACTIVITY.with(|activity| activity.fresh.take());
         // An iteration that took longer than `TURN` has run background work, and does not count as an empty poll.
-        if let Some(took) = looked_at.take().map(|at| now - at)
+        if let Some(took) = polled_at.take().map(|at| now - at)
             && !fresh
             && took <= TURN
         {
@@ -205,7 +205,7 @@ pub async fn keep_awake(span: Duration) {
             continue;
         }
         in_vain += 1;
-        looked_at = Some(now);
+        polled_at = Some(now);
         if in_vain % POLLS == 0 {
             let before = Instant::now();
             std::thread::yield_now();
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn after_activities_in_a_row_it_looks_again_and_again() {
+    fn after_activities_in_a_row_it_polls_again_and_again() {
         // The task rests if the processor is contended, and on a slow machine more than `SILENCE` may pass between two
         // activities. In both cases the task sleeps at once, so one success in many attempts is enough.
         assert!((0..1000).any(|_| polls(&runtime(), 2, 10) > 1));

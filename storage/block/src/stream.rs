@@ -126,7 +126,7 @@ impl ByteStream for TcpStream {
 
     #[inline]
     fn try_receive(&mut self, buffer: &mut BytesMut, attempts: usize) -> io::Result<bool> {
-        polling::look(&*self, buffer, attempts)
+        polling::poll_socket(&*self, buffer, attempts)
     }
 
     fn is_drained(&mut self, _: &mut Context<'_>) -> bool {

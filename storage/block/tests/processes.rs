@@ -274,7 +274,7 @@ fn a_drive_is_opened_without_waiting_for_it() {
 
 #[test]
 #[ignore = "needs root and the blkio controller of cgroup v1"]
-fn a_look_at_a_drive_does_not_wait_for_those_that_it_keeps_waiting() {
+fn a_probe_of_a_drive_does_not_wait_for_those_that_it_keeps_waiting() {
     // At this rate, the reader's request takes a minute.
     let hung = HungDrive::new(256);
     run(async {

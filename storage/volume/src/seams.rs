@@ -55,7 +55,7 @@ pub trait Env {
     }
     /// Returns a future that completes once the thread has polled for new arrivals and handled them. Returns `None` unless
     /// the thread is busy-polling anyway, so that the caller cannot keep the thread awake.
-    fn look(&self) -> Option<PooledFuture<()>> {
+    fn next_poll(&self) -> Option<PooledFuture<()>> {
         None
     }
     /// Whether a computation should go to [`Self::hand_over`]. `is_large` says that it takes much longer than a handover.

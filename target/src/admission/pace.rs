@@ -3,7 +3,7 @@
 //! The runtime polls connections in turn, so a host with a thousand busy queues would get a thousand turns for each one of
 //! a host with a single queue. Instead, all connections of a peer draw on one credit. When it is spent they queue up, and
 //! a few of them go on after each round in which the thread's other tasks have run. No clock is read, and a peer that is
-//! alone waits only for one look at the event queue.
+//! alone waits only for one poll of the event queue.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;

@@ -25,7 +25,7 @@ use crate::same_kernel;
 /// Bytes asked of the socket at a time. Measured by others on this kind of socket: larger reads gain nothing.
 const READ_BYTES: usize = 256 << 10;
 
-/// Looks at the socket of a host that is alone between two looks at the event queue, which everybody else on the thread
+/// Polls the socket of a host that is alone between two polls of the event queue, which everybody else on the thread
 /// waits for. Measured: 2 to 16 are the same to the host.
 const POLLS: usize = 4;
 

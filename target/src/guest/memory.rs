@@ -396,7 +396,7 @@ impl GuestMemory {
     }
 
     /// Whatever was written before is visible before anything that is read afterwards is looked up: for the moment
-    /// between telling the guest that this side sleeps and looking once more.
+    /// between telling the guest that this side sleeps and polling once more.
     pub(crate) fn fence() {
         fence(Ordering::SeqCst);
     }

@@ -18,7 +18,7 @@ use crate::vfio_user::message::MESSAGE_FDS_MAX;
 /// Replies that wait for the socket before nothing more is read.
 const REPLY_BYTES_MAX: usize = 256 << 10;
 
-/// After a longer time between two turns this process may have been stopped, and the monitor be gone since.
+/// After a longer time between two iterations this process may have been stopped, and the monitor be gone since.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// Why a connection ends, whatever its protocol.
@@ -38,7 +38,7 @@ pub(crate) struct Socket {
     pub(crate) bytes: Vec<u8>,
     pub(crate) files: Vec<OwnedFd>,
     pub(crate) replies: Replies,
-    last_turn: Instant,
+    last_iteration: Instant,
 }
 
 impl Socket {
@@ -48,7 +48,7 @@ impl Socket {
             bytes: Vec::new(),
             files: Vec::new(),
             replies: Replies::default(),
-            last_turn: Instant::now(),
+            last_iteration: Instant::now(),
         }
     }
 
@@ -64,10 +64,10 @@ impl Socket {
         self.bytes.is_empty() && self.replies.waiting() == 0
     }
 
-    /// Begins a turn. What a guest that is gone had asked for may have been asked for again by its successor, elsewhere,
+    /// Begins an iteration. What a guest that is gone had asked for may have been asked for again by its successor, elsewhere,
     /// and already be overwritten there. So nothing is taken from its queues any more, whatever the socket still holds.
     pub(crate) fn check_client(&mut self, now: Instant) -> Result<(), Closed> {
-        if now - std::mem::replace(&mut self.last_turn, now) > PAUSE {
+        if now - std::mem::replace(&mut self.last_iteration, now) > PAUSE {
             let mut files = [PollFd::new(&self.stream, PollFlags::RDHUP)];
             // An error says that it cannot be known; the next read tells.
             if event::poll(&mut files, Some(&Timespec::default())).is_ok_and(|ready| ready > 0) {

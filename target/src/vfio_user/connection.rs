@@ -1,4 +1,4 @@
-//! One client: its messages, and the turns of its [`Function`].
+//! One client: its messages, and the iterations of its [`Function`].
 
 use std::pin::Pin;
 use std::rc::Rc;
@@ -20,12 +20,12 @@ use crate::qpair::CONNECT_TIMEOUT;
 use crate::registry::Registry;
 
 /// Messages handled before the queues have their turn.
-const MESSAGES_PER_TURN: usize = 32;
+const MESSAGES_PER_ITERATION: usize = 32;
 
-/// Turns before others on the thread have theirs: a guest that never stops asking does not have it to itself.
-const TURNS_MAX: usize = 4;
+/// Iterations before others on the thread have theirs: a guest that never stops asking does not have it to itself.
+const ITERATIONS_MAX: usize = 4;
 
-/// Looks at doorbells in memory before others have their turn, soon after there was something. Measured: giving way
+/// Polls doorbells in memory before others have their turn, soon after there was something. Measured: giving way
 /// takes as long as some twenty of them, since the runtime asks its event queue then.
 const POLLS: u32 = 16;
 
@@ -39,7 +39,7 @@ pub(super) struct Connection {
     negotiate_by: Instant,
     timer: Pin<Box<Sleep>>,
     shutdown: LocalBoxFuture<'static, ()>,
-    /// Until when doorbells in memory are looked at without being told.
+    /// Until when doorbells in memory are polled without being told.
     awake_until: Instant,
 }
 
@@ -84,7 +84,7 @@ impl Connection {
     /// Ready when the connection is over, or when this wants to be called again after others had their turn.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), End>> {
         self.controller.set_waker(0, cx.waker());
-        for _ in 0..TURNS_MAX {
+        for _ in 0..ITERATIONS_MAX {
             if self.shutdown.as_mut().poll(cx).is_ready() || self.controller.is_closed_for(0) {
                 return Poll::Ready(Err(End::Withdrawn));
             }
@@ -133,7 +133,7 @@ impl Connection {
 
     fn poll_read(&mut self, cx: &mut Context<'_>, now: Instant) -> Result<bool, End> {
         let mut progress = false;
-        for _ in 0..MESSAGES_PER_TURN {
+        for _ in 0..MESSAGES_PER_ITERATION {
             let Poll::Ready(header) = self.poll_message(cx)? else {
                 break;
             };

@@ -1,7 +1,7 @@
 //! Doorbells that the client maps into its guest: writing one is a store to memory, and nobody is told.
 //!
 //! For hosts that have no doorbells in their own memory (Doorbell Buffer Config), where a setting asks for it: this
-//! side has to look at the page for as long as the controller is enabled. What is in it is the guest's to write at any
+//! side has to poll the page for as long as the controller is enabled. What is in it is the guest's to write at any
 //! time, so each word is read once, and checked by whoever uses it as one that came in a message is.
 //!
 //! A doorbell of a queue that does not exist goes unnoticed here: looking at all of the page for mistakes would cost
@@ -22,7 +22,7 @@ pub(super) struct DoorbellPage {
     /// Mapped by the client at the offsets of BAR 0.
     file: OwnedFd,
     mapping: Mapping,
-    /// What was found at the last look, by place.
+    /// What was found at the last poll, by place.
     seen: Vec<u32>,
 }
 
@@ -41,7 +41,7 @@ impl DoorbellPage {
         })
     }
 
-    /// Returns its file's position, and what was found at the last look.
+    /// Returns its file's position, and what was found at the last poll.
     pub(super) fn image(&self, files: &mut Files) -> Result<(usize, Vec<u32>), Errno> {
         Ok((files.add(&self.file)?, self.seen.clone()))
     }
@@ -67,7 +67,7 @@ impl DoorbellPage {
         self.seen[at / 4] = 0;
     }
 
-    /// What was written to a doorbell since the last look.
+    /// What was written to a doorbell since the last poll.
     pub(super) fn rung(&mut self, doorbell: Doorbell) -> Option<u32> {
         let at = doorbell.offset() as usize;
         let value = self.mapping.load_u32(at);

@@ -41,7 +41,7 @@ use again::{Again, is_passing};
 pub(super) use image::EngineImage;
 
 /// Most commands fetched from one queue in one iteration, so that the other queues are served too.
-const COMMANDS_PER_TURN: u32 = 64;
+const COMMANDS_PER_ITERATION: u32 = 64;
 
 /// Limit on the data of commands in execution, beyond which no I/O command is fetched. NVMe/TCP has the same limit.
 const EXECUTING_BYTES_MAX: u64 = 8 << 20;
@@ -266,7 +266,7 @@ impl Engine {
     fn take_commands(&mut self, sqid: u16, memory: &GuestMemory, now: Instant) -> bool {
         let mut taken = 0;
         // The admin queue has no limit: its commands hold no data, and a host sends them when its I/O commands take long.
-        while taken < COMMANDS_PER_TURN
+        while taken < COMMANDS_PER_ITERATION
             && !(self.stopped || self.paused)
             && (sqid == 0 || self.executing_bytes <= EXECUTING_BYTES_MAX)
         {

@@ -148,7 +148,7 @@ impl Function {
         status.ready() && !status.fatal() && self.config.is_bus_master()
     }
 
-    /// Looks at doorbells that a host rings without telling; returns whether one was rung.
+    /// Polls doorbells that a host rings without telling; returns whether one was rung.
     pub(super) fn poll_doorbells(&mut self) -> bool {
         self.may_access_memory()
             && (self.engine.poll_mapped(&self.memory) | self.engine.poll_shadow(&self.memory))

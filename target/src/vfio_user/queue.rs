@@ -32,7 +32,7 @@ impl Shadow {
     }
 
     /// Records the `value` read from guest memory. Returns the value if the host has changed it since the last poll.
-    pub(super) fn look(&mut self, value: u32) -> Option<u32> {
+    pub(super) fn poll(&mut self, value: u32) -> Option<u32> {
         let rung = value != self.value;
         self.value = value;
         self.rung |= rung;
@@ -243,11 +243,11 @@ mod tests {
     #[test]
     fn a_doorbell_in_memory_counts_once_it_was_rung_there() {
         let mut shadow = Shadow::adopted(5);
-        assert_eq!(shadow.look(5), None);
+        assert_eq!(shadow.poll(5), None);
         assert_eq!(shadow.counts(7), 7, "a host that rings registers only");
-        assert_eq!(shadow.look(9), Some(9));
+        assert_eq!(shadow.poll(9), Some(9));
         assert_eq!(shadow.counts(7), 9, "of before the ring in memory");
-        assert_eq!(shadow.look(9), None);
+        assert_eq!(shadow.poll(9), None);
     }
 
     #[test]

@@ -131,14 +131,14 @@ impl Server {
     /// Serves the client until it leaves.
     async fn run(&self) {
         let end = loop {
-            let turn = poll_fn(|cx| {
+            let iteration = poll_fn(|cx| {
                 self.connection
                     .borrow_mut()
                     .as_mut()
                     .expect("there is a client")
                     .poll(cx)
             });
-            match turn.await {
+            match iteration.await {
                 Ok(()) => tokio::task::yield_now().await,
                 Err(end) => break end,
             }

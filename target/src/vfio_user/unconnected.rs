@@ -40,8 +40,8 @@ impl Unconnected {
             .map(|response| response.body.to_vec())
     }
 
-    /// One turn; returns whether there was something to do.
-    pub fn turn(&mut self, now: Instant) -> bool {
+    /// One iteration; returns whether there was something to do.
+    pub fn iterate(&mut self, now: Instant) -> bool {
         let mut context = Context::from_waker(Waker::noop());
         let rung = self.function.poll_doorbells();
         self.function.poll(&mut context, now) | rung

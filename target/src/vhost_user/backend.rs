@@ -29,8 +29,8 @@ pub(super) use image::BackendImage;
 /// Data of requests in execution beyond which no more are taken.
 const EXECUTING_BYTES_MAX: u64 = 32 << 20;
 
-/// Requests taken from one queue in one turn, so that other queues have theirs.
-const REQUESTS_PER_TURN: usize = 64;
+/// Requests taken from one queue in one iteration, so that other queues have theirs.
+const REQUESTS_PER_ITERATION: usize = 64;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 enum State {
@@ -138,7 +138,8 @@ impl Backend {
 
     fn take_requests(&mut self, index: usize, cx: &mut Context<'_>) -> Result<bool, Broken> {
         let mut taken = 0;
-        while taken < REQUESTS_PER_TURN && !self.is_paused && self.executing_bytes < EXECUTING_BYTES_MAX {
+        while taken < REQUESTS_PER_ITERATION && !self.is_paused && self.executing_bytes < EXECUTING_BYTES_MAX
+        {
             let (queue, memory) = (&mut self.queues[index], self.disk.memory.borrow());
             // The front end takes every request before its base for completed, also those of a former process.
             let is_open = match queue.state {

@@ -19,8 +19,8 @@ use crate::guest::files::Files;
 use crate::guest::socket::{Closed, Socket};
 use crate::{error_chain, metrics};
 
-/// Turns before others on the thread have theirs.
-const TURNS_MAX: usize = 4;
+/// Iterations before others on the thread have theirs.
+const ITERATIONS_MAX: usize = 4;
 
 /// Pause after an accept that failed for want of resources.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -44,7 +44,7 @@ struct Connection {
 impl Connection {
     /// Ready when the connection is over, or when this wants to be called again after others had their turn.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), End>> {
-        for _ in 0..TURNS_MAX {
+        for _ in 0..ITERATIONS_MAX {
             let now = Instant::now();
             let _batch = Batch::begin(now);
             self.socket.check_client(now)?;
@@ -157,7 +157,7 @@ impl Server {
 
     /// Serves the front end until it leaves.
     async fn run(&self) {
-        let turn = |cx: &mut Context<'_>| {
+        let iteration = |cx: &mut Context<'_>| {
             self.waker.set(Some(cx.waker().clone()));
             let mut connection = self.connection.borrow_mut();
             let connection = connection.as_mut().expect("there is a client");
@@ -165,7 +165,7 @@ impl Server {
             connection.poll(cx)
         };
         loop {
-            match poll_fn(turn).await {
+            match poll_fn(iteration).await {
                 Ok(()) => tokio::task::yield_now().await,
                 Err(End::Closed(Closed::ByClient)) => {
                     return tracing::info!(serial = self.serial, "guest disconnected");

@@ -1,7 +1,7 @@
 //! The controller of a guest under a hostile guest and a hostile monitor: any messages, any memory, any queues,
 //! commands whose PRPs and SGLs lead anywhere, memory that comes and goes in between.
 //!
-//! - Nothing panics, and every turn ends.
+//! - Nothing panics, and every iteration ends.
 //! - Memory that was never given to the device is not written.
 //! - What the server holds is bounded.
 //! - Whatever came before, a device reset leaves a controller that gets ready and identifies itself.
@@ -39,9 +39,9 @@ const ADMIN_SQ: u64 = PAGE;
 const ADMIN_CQ: u64 = 2 * PAGE;
 const ADMIN_ENTRIES: u32 = 32;
 
-/// Turns in a row after which a guest has built something that goes on for ever: completions that ring doorbells. A
+/// Iterations in a row after which a guest has built something that goes on for ever: completions that ring doorbells. A
 /// server gives others their turn in between.
-const TURNS_MAX: u32 = 200;
+const ITERATIONS_MAX: u32 = 200;
 
 /// Commands of vfio-user.
 mod message {
@@ -67,7 +67,7 @@ mod step {
     pub(super) const ADMIN: u8 = 7;
     pub(super) const IO: u8 = 8;
     pub(super) const LIST: u8 = 9;
-    pub(super) const TURN: u8 = 10;
+    pub(super) const ITERATE: u8 = 10;
     pub(super) const SLEEP: u8 = 11;
     pub(super) const QUEUES: u8 = 12;
     pub(super) const RING: u8 = 13;
@@ -225,13 +225,13 @@ impl Guest {
                     self.poke(at % (OFFERED_PAGES * PAGE), &item);
                 }
             }
-            step::TURN => {
+            step::ITERATE => {
                 self.now += Duration::from_millis(u64::from(input.u8()));
-                self.turns();
+                self.iterate_until_idle();
             }
             step::SLEEP => {
                 if !self.device.sleep() {
-                    self.turns();
+                    self.iterate_until_idle();
                 }
             }
             step::QUEUES => {
@@ -249,7 +249,7 @@ impl Guest {
                 // A doorbell in memory.
                 let (qid, value) = (u64::from(input.u8() % 8), input.u16());
                 self.poke(3 * PAGE + qid * 4, &u32::from(value).to_le_bytes());
-                self.turns();
+                self.iterate_until_idle();
             }
         }
     }
@@ -299,9 +299,9 @@ impl Guest {
         written.expect("a memory file is written");
     }
 
-    fn turns(&mut self) {
-        for _ in 0..TURNS_MAX {
-            if !self.device.turn(self.now) {
+    fn iterate_until_idle(&mut self) {
+        for _ in 0..ITERATIONS_MAX {
+            if !self.device.iterate(self.now) {
                 break;
             }
         }
@@ -316,7 +316,7 @@ impl Guest {
         self.write(BAR0, 0x30, &ADMIN_CQ.to_le_bytes());
         self.write(BAR0, 0x14, &0x0046_0001u32.to_le_bytes());
         self.tails = [0; 4];
-        self.turns();
+        self.iterate_until_idle();
     }
 
     fn queues(&mut self, qid: u32, entries: u32) {
@@ -345,7 +345,7 @@ impl Guest {
         let value = *tail;
         self.poke(place, &command);
         self.write(BAR0, 0x1000 + 8 * qid as u64, &value.to_le_bytes());
-        self.turns();
+        self.iterate_until_idle();
         // What has completed has been taken.
         if qid == 0 {
             self.write(BAR0, 0x1004, &value.to_le_bytes());
@@ -465,14 +465,14 @@ pub fn seeds() -> Vec<Vec<u8>> {
     vec![
         [begin.clone(), identify, io(1, 0), io(2, 0), io(4, 1)].concat(),
         [begin.clone(), list, io(2, 7), io(1, 7)].concat(),
-        [begin.clone(), sgl, vec![step::TURN, 0]].concat(),
+        [begin.clone(), sgl, vec![step::ITERATE, 0]].concat(),
         [
             shadow,
             io(2, 0),
             vec![step::RING, 2, 1, 0],
             vec![step::SLEEP],
             vec![step::UNMAP, 0, 32],
-            vec![step::TURN, 255],
+            vec![step::ITERATE, 255],
         ]
         .concat(),
         [

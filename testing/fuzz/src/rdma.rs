@@ -22,8 +22,8 @@ const SHAPE: Shape = Shape {
     ring_bytes: 8192,
 };
 
-/// Turns of the runtime that the target gets after each capsule.
-const TURNS: usize = 4;
+/// Iterations of the runtime that the target gets after each capsule.
+const ITERATIONS: usize = 4;
 
 /// The input is a request, and submission queue entries. A keyed SGL's address is an offset into the host's memory.
 pub fn run(data: &[u8]) {
@@ -79,7 +79,7 @@ async fn exchange(endpoint: Box<dyn Endpoint>, private_data: &[u8], is_valid: bo
         queue.add_work(Operation::Send { invalidate: None }, capsule);
         queue.post().expect("room in the send queue");
         outstanding += 1;
-        for _ in 0..TURNS {
+        for _ in 0..ITERATIONS {
             tokio::task::yield_now().await;
         }
         if let Poll::Ready(Err(_)) = poll_fn(|cx| Poll::Ready(queue.poll(cx))).await {

@@ -29,7 +29,7 @@ const UNREADABLE_RETRY: Duration = Duration::from_secs(5);
 /// Longest pause between two attempts of a takeover that has to wait. Before, a quarter of what it has waited.
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// Between two looks at third parties' drives.
+/// Between two polls of third parties' drives.
 const EXTERNAL_DRIVES_POLL: Duration = Duration::from_secs(3);
 
 /// Why a takeover cannot go on yet.

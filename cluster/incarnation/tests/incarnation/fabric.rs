@@ -204,7 +204,7 @@ impl Scene {
 }
 
 #[test]
-fn an_incarnation_registers_once_and_keeps_its_lease_by_looking() {
+fn an_incarnation_registers_once_and_keeps_its_lease_by_polling() {
     let scene = Scene::new();
     scene.pass(2000);
     assert_eq!(scene.drive.registered.get(), 1);
@@ -318,7 +318,7 @@ fn raft_is_asked_of_a_registration_whose_completion_was_lost() {
 fn what_a_forgotten_drive_returns_counts_for_nothing() {
     let scene = Scene::new();
     scene.pass(500);
-    // A look at it is under way, and would not find the registration.
+    // A poll of it is under way, and would not find the registration.
     scene.drive.forget_everybody();
     scene.drive.hangs.replace(true);
     scene.pass(350);

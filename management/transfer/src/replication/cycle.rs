@@ -120,7 +120,7 @@ impl Attempt {
         Ok(ending)
     }
 
-    async fn look(&self, peer: &Client) -> Result<View> {
+    async fn fetch_view(&self, peer: &Client) -> Result<View> {
         let map = self.link.own.map_of(&Scope::of_replication(&self.name)).await?;
         let members = map.replication_group(&self.name).map(|group| group.members);
         let uuids = members.iter().flatten().map(|member| member.lineage());
@@ -139,7 +139,7 @@ impl Attempt {
         let peer = (self.link.open)().map_err(of_peer(&self.link.peer))?;
         let mut has_copied = false;
         loop {
-            let view = self.look(&peer).await?;
+            let view = self.fetch_view(&peer).await?;
             let pairing = view.pairing(&self.name)?;
             let request = pairing.group.requested();
             match pairing.next_step() {
@@ -161,7 +161,7 @@ impl Attempt {
                 }
                 Step::Take => {
                     let (target, taken_at) = self.take(&peer, &pairing).await?;
-                    self.copy(&peer, &self.look(&peer).await?, target, taken_at, request)
+                    self.copy(&peer, &self.fetch_view(&peer).await?, target, taken_at, request)
                         .await?;
                 }
             }

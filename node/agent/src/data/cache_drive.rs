@@ -127,7 +127,7 @@ pub(super) fn cache_of(drive: SharedDrive, thread: &Thread, env: Rc<dyn Env>) ->
 /// # Errors
 /// `path` leads to a device that must not become the cache.
 async fn locate(path: &Path, data_dir: &Path, finder: &Finder) -> anyhow::Result<PathBuf> {
-    let here = finder.look_at(path).await.contents;
+    let here = finder.probe(path).await.contents;
     if here == Some(Contents::ReadCache) {
         return Ok(path.to_owned());
     }

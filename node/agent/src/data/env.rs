@@ -67,7 +67,7 @@ impl Env for TokioEnv {
         PooledFuture::new(async move { slice.give_way().await })
     }
 
-    fn look(&self) -> Option<PooledFuture<()>> {
+    fn next_poll(&self) -> Option<PooledFuture<()>> {
         weft_block::polling::is_polling().then(|| PooledFuture::new(tokio::task::yield_now()))
     }
 

@@ -81,7 +81,7 @@ impl Server<'_> {
         if let Some(open) = self.agent.and_then(|agent| agent.drive(path).ok()) {
             return Place::Open(open);
         }
-        let here = self.finder.look_at(path).await;
+        let here = self.finder.probe(path).await;
         let Some(uuid) = self.locations.drive_at(path) else {
             let is_taken = self.agent.is_some_and(|agent| agent.drive_on(&here).is_some());
             return if is_taken {

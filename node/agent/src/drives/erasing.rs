@@ -219,7 +219,7 @@ impl Erasure {
         let config = DriveConfig::new(self.path.clone());
         let deadline = Instant::now() + LOCK_TIMEOUT;
         loop {
-            if let Some(open) = state.drive_on(&state.finder.look_at(&self.path).await) {
+            if let Some(open) = state.drive_on(&state.finder.probe(&self.path).await) {
                 ensure!(
                     open.uuid() == Some(self.drive.uuid),
                     "the device there is another drive, which this agent uses"

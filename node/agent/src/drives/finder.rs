@@ -77,7 +77,7 @@ pub(crate) struct Sighting {
     /// The name under `/dev` to which the path is a link. That name need not exist.
     device_link: Option<PathBuf>,
     pub(crate) contents: Option<Contents>,
-    /// Whether the look has not ended in time.
+    /// Whether the probe has not ended in time.
     pub(crate) hangs: bool,
 }
 
@@ -98,7 +98,7 @@ impl Sighting {
     }
 }
 
-/// One look at a path. The channel closes when the look has ended.
+/// One probe of a path. The channel closes when the probe has ended.
 #[derive(Clone)]
 struct Reading {
     started: Instant,
@@ -124,7 +124,7 @@ impl Reading {
         }
     }
 
-    /// Whether the path needs no new look. A device that hangs gets no second look.
+    /// Whether the path needs no new probe. A device that hangs gets no second probe.
     fn is_current(&self, lifetime: Duration) -> bool {
         self.started.elapsed() < lifetime || self.sighting.has_changed().is_ok()
     }
@@ -163,7 +163,7 @@ impl Finder {
     }
 
     /// Returns what `path` leads to now.
-    pub(crate) async fn look_at(&self, path: &Path) -> Sighting {
+    pub(crate) async fn probe(&self, path: &Path) -> Sighting {
         let reading = {
             let mut readings = self.by_path.borrow_mut();
             readings.retain(|_, reading| reading.is_current(Duration::ZERO));
@@ -182,13 +182,13 @@ impl Finder {
 
     async fn search_with(&self, former: Option<&Path>, everywhere: bool) -> Vec<Found> {
         let named = self.named.borrow().clone();
-        let mut sightings = join_all(named.iter().map(|path| self.look_at(path))).await;
+        let mut sightings = join_all(named.iter().map(|path| self.probe(path))).await;
         if everywhere {
-            let former_sighting = OptionFuture::from(former.map(|path| self.look_at(path))).await;
+            let former_sighting = OptionFuture::from(former.map(|path| self.probe(path))).await;
             let own = sightings.iter().chain(&former_sighting);
             let nodes = own.flat_map(|sighting| sighting.resolved.iter().chain(&sighting.device_link));
             let nodes = Vec::from_iter(nodes.cloned().chain(named).chain(former.map(Path::to_owned)));
-            sightings.extend(self.look_at_block_devices(&nodes).await);
+            sightings.extend(self.probe_block_devices(&nodes).await);
         }
         let mut found: Vec<Found> = Vec::new();
         for sighting in sightings {
@@ -233,10 +233,10 @@ impl Finder {
 
     /// Whether `path` is meant for a block device, which need not exist.
     pub(crate) async fn names_device(&self, path: &Path) -> bool {
-        is_below_dev(path) || self.look_at(path).await.device_link.is_some()
+        is_below_dev(path) || self.probe(path).await.device_link.is_some()
     }
 
-    async fn look_at_block_devices(&self, own: &[PathBuf]) -> Vec<Sighting> {
+    async fn probe_block_devices(&self, own: &[PathBuf]) -> Vec<Sighting> {
         // A read of one of Weft's own volumes could wait for the very drive that is missing.
         let mut listed = tokio::task::spawn_blocking(|| names::candidates(MODEL))
             .await

@@ -13,7 +13,7 @@ use weft_state::report::LeftOutDevice;
 pub(super) struct LeftOut {
     devices: RefCell<BTreeMap<PathBuf, LeftOutDevice>>,
     /// Whether a thread is looking up the paths.
-    is_looking: Cell<bool>,
+    is_probing: Cell<bool>,
 }
 
 impl LeftOut {
@@ -36,20 +36,20 @@ impl LeftOut {
     pub(super) fn current(self: &Rc<Self>, is_missing: impl Fn(DriveId) -> bool) -> Vec<LeftOutDevice> {
         let mut devices = self.devices.borrow_mut();
         devices.retain(|_, device| device.drive.is_none_or(&is_missing));
-        if !devices.is_empty() && !self.is_looking.replace(true) {
+        if !devices.is_empty() && !self.is_probing.replace(true) {
             let this = Rc::clone(self);
             let mut gone = Vec::from_iter(devices.keys().cloned());
             tokio::task::spawn_local(async move {
-                let looked = tokio::task::spawn_blocking(move || {
+                let probed = tokio::task::spawn_blocking(move || {
                     gone.retain(|path| !path.exists());
                     gone
                 });
-                looked
+                probed
                     .await
                     .unwrap_or_default()
                     .iter()
                     .for_each(|path| this.remove(path));
-                this.is_looking.set(false);
+                this.is_probing.set(false);
             });
         }
         devices.values().cloned().collect()

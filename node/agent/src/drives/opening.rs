@@ -105,7 +105,7 @@ enum Step {
     Open,
     /// Open another device, which has the label of the entry's drive.
     OpenFound(PathBuf, DriveUuid),
-    /// Look again later. The error says what is wrong with the device at the entry's path.
+    /// Poll again later. The error says what is wrong with the device at the entry's path.
     Wait(Option<anyhow::Error>),
     /// No drive is missing for this entry.
     End(Option<anyhow::Error>),
@@ -216,7 +216,7 @@ impl Opener {
 
     async fn next_step(&self, locations: &Locations) -> Step {
         let path = &self.entry.path;
-        let here = self.state.finder.look_at(path).await;
+        let here = self.state.finder.probe(path).await;
         let wanted = self.wanted(locations);
         // The drive at a name of the kernel's may be an older copy, which has taken the name from the original.
         if here.uuid().is_some_and(|uuid| wanted.contains(&uuid)) && !names::is_unstable(path) {

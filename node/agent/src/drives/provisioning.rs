@@ -275,7 +275,7 @@ impl ControlPlane {
         let (open, uuid, elsewhere) = self
             .data
             .call(async move |state| {
-                let seen = state.finder.look_at(&path).await;
+                let seen = state.finder.probe(&path).await;
                 let open = state.drive_on(&seen).map(|drive| drive.entry.clone());
                 let uuid = seen.uuid().filter(|_| names::is_unstable(&path));
                 let is_open = |uuid: &DriveUuid| {
@@ -345,7 +345,7 @@ impl ControlPlane {
             };
             let id = match source {
                 add_drive_request::Source::Path(path) => {
-                    let open = state.drive_on(&state.finder.look_at(Path::new(&path)).await);
+                    let open = state.drive_on(&state.finder.probe(Path::new(&path)).await);
                     open.and_then(|open| data_plane.drives().local().drive_at(&open.path))
                 }
                 add_drive_request::Source::External(_) => external,

@@ -89,7 +89,7 @@ impl DataThreadState {
         let mut listed = Vec::new();
         for config in configs {
             has_devices |= self.finder.names_device(&config.path).await;
-            listed.extend(self.finder.look_at(&config.path).await.identity);
+            listed.extend(self.finder.probe(&config.path).await.identity);
         }
         listed.extend(self.drives.borrow().iter().map(|drive| drive.drive.identity()));
         let unlisted = |found: Found| match found.contents {

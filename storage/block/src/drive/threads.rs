@@ -156,7 +156,7 @@ impl Future for Driver {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        // Registered before looking, so that a result in between wakes the task.
+        // Registered before polling, so that a result in between wakes the task.
         self.0.wake.register(context.waker());
         loop {
             match self.0.done.try_recv() {

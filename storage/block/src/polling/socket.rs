@@ -37,7 +37,7 @@ pub(crate) fn receive_into(
 /// Appends to `buffer`, within its capacity, what `socket` receives in so many attempts, and returns whether there was
 /// anything. The event queue would tell of it later: the kernel still works on an arrival when its bytes can be had. The
 /// end of the stream is left to the event queue.
-pub fn look(socket: impl AsFd, buffer: &mut BytesMut, attempts: usize) -> io::Result<bool> {
+pub fn poll_socket(socket: impl AsFd, buffer: &mut BytesMut, attempts: usize) -> io::Result<bool> {
     for _ in 0..attempts {
         let bytes = match recv(&socket, buffer.spare(), RecvFlags::DONTWAIT) {
             Ok((bytes, _)) => bytes,
@@ -62,11 +62,11 @@ mod tests {
         let (ours, mut theirs) = UnixStream::pair().unwrap();
         let mut buffer = BytesMut::with_capacity(8);
         buffer.extend_from_slice(b"ab");
-        assert!(!look(&ours, &mut buffer, 2).unwrap());
+        assert!(!poll_socket(&ours, &mut buffer, 2).unwrap());
         theirs.write_all(b"cde").unwrap();
         drop(theirs);
-        assert!(look(&ours, &mut buffer, 2).unwrap());
-        assert!(!look(&ours, &mut buffer, 2).unwrap(), "the end");
+        assert!(poll_socket(&ours, &mut buffer, 2).unwrap());
+        assert!(!poll_socket(&ours, &mut buffer, 2).unwrap(), "the end");
         assert_eq!(buffer.freeze(), "abcde");
     }
 }

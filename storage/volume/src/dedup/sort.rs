@@ -12,7 +12,7 @@ use crate::error::VolumeError;
 const CHUNK_ROWS: usize = 1024;
 
 /// Rows that are merged between two offers to yield.
-const ROWS_PER_TURN: usize = 64;
+const ROWS_PER_ITERATION: usize = 64;
 
 /// The sorts of a pass that hold memory at the same time, each a part of the limit.
 const SORTS_MAX: usize = 4;
@@ -137,7 +137,7 @@ impl<'a, const N: usize> Merge<'a, N> {
         };
         self.advance(index).await?;
         self.taken += 1;
-        if self.taken.is_multiple_of(ROWS_PER_TURN) {
+        if self.taken.is_multiple_of(ROWS_PER_ITERATION) {
             self.workspace.env().give_way().await;
         }
         Ok(Some(row))

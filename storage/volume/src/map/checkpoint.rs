@@ -17,7 +17,7 @@ use super::writer::RunWriter;
 use super::{MapRoot, PageMap, Run, RunRoot};
 
 /// Records laid out before others may have their turn: some microseconds.
-const RECORDS_PER_TURN: usize = 64;
+const RECORDS_PER_ITERATION: usize = 64;
 
 impl PageMap {
     /// Sets the changes so far apart for the next run; later ones go to a new delta. `false` when the last ones set
@@ -82,7 +82,7 @@ impl PageMap {
             let mut writer = RunWriter::new(Rc::clone(&self.pages), number, pending, filter);
             let older = layer.runs();
             for (index, item) in frozen.items().enumerate() {
-                if index % RECORDS_PER_TURN == 0 {
+                if index % RECORDS_PER_ITERATION == 0 {
                     self.pages.store.give_way().await;
                 }
                 if let Some(survey) = &mut survey {

@@ -24,7 +24,7 @@ use super::store::MapError;
 
 /// Leaves gone through before other tasks have their turn, even where the store does not give way: a pass over a cached
 /// map waits for nothing else.
-const LEAVES_PER_TURN: usize = 32;
+const LEAVES_PER_ITERATION: usize = 32;
 
 impl PageMap {
     /// Hosts' blocks in `bands`, which take no more: every one that lives, and few others. Blocks of the map itself are not
@@ -72,7 +72,7 @@ impl PageMap {
                     Err(error) => return Err(error),
                 }
                 passed += 1;
-                if passed % LEAVES_PER_TURN == 0 {
+                if passed % LEAVES_PER_ITERATION == 0 {
                     yield_now().await;
                 }
             }

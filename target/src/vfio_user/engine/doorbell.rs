@@ -21,7 +21,7 @@ impl Engine {
         memory: &GuestMemory,
     ) -> Result<(), AsyncEvent> {
         let value = value & 0xffff;
-        // The admin queue's are not looked at in memory.
+        // The admin queue's are not polled in memory.
         let shadow = self
             .shadow
             .filter(|_| !matches!(doorbell, Doorbell::Tail(0) | Doorbell::Head(0)));
@@ -29,7 +29,7 @@ impl Engine {
             if let Some(shadow) = shadow
                 && let Ok(value) = memory.load_u32(shadow.doorbells + doorbell.offset())
             {
-                known.look(value);
+                known.poll(value);
             }
         };
         let valid = match doorbell {
@@ -75,7 +75,7 @@ impl Engine {
         }
     }
 
-    /// Looks at the doorbells in the page that the client maps, of queues that exist; returns whether one was rung.
+    /// Polls the doorbells in the page that the client maps, of queues that exist; returns whether one was rung.
     pub(in crate::vfio_user) fn poll_mapped(&mut self, memory: &GuestMemory) -> bool {
         let Some(mut page) = self.mapped.take() else {
             return false;
@@ -112,7 +112,7 @@ impl Engine {
         self.shadow.is_some()
     }
 
-    /// Looks at the tails in memory. The admin queue's is not looked at: hosts ring its register.
+    /// Polls the tails in memory. The admin queue's is not polled: hosts ring its register.
     pub(in crate::vfio_user) fn poll_shadow(&mut self, memory: &GuestMemory) -> bool {
         let Some(shadow) = self.shadow else { return false };
         let mut rung = false;
@@ -121,7 +121,7 @@ impl Engine {
             let at = shadow.doorbells + Doorbell::Tail(sqid as u16).offset();
             // What cannot be read or cannot be is not a new tail.
             if let Ok(value) = memory.load_u32(at)
-                && let Some(tail) = queue.shadow.look(value)
+                && let Some(tail) = queue.shadow.poll(value)
                 && tail != queue.tail
                 && queue.set_tail(tail)
             {
@@ -171,7 +171,7 @@ impl Engine {
         }
     }
 
-    /// Whether a completion queue has a place; looks at its head in memory when it seems not to.
+    /// Whether a completion queue has a place; polls its head in memory when it seems not to.
     pub(super) fn has_room(&mut self, cqid: u16, memory: &GuestMemory) -> bool {
         let Some(queue) = &mut self.completion[usize::from(cqid)] else {
             return false;
@@ -183,22 +183,22 @@ impl Engine {
             return false;
         };
         let offset = Doorbell::Head(cqid).offset();
-        let look = |queue: &mut CompletionQueue| {
+        let poll_head = |queue: &mut CompletionQueue| {
             if let Ok(value) = memory.load_u32(shadow.doorbells + offset)
-                && let Some(head) = queue.shadow.look(value)
+                && let Some(head) = queue.shadow.poll(value)
             {
                 // One that cannot be is not a new head.
                 queue.set_head(head);
             }
             queue.room() > 0
         };
-        if look(queue) {
+        if poll_head(queue) {
             let _ = memory.store_u32(shadow.events + offset, queue.before_head());
             return true;
         }
         // The host has to say when it takes the next one.
         let _ = memory.store_u32(shadow.events + offset, queue.head);
         GuestMemory::fence();
-        look(queue)
+        poll_head(queue)
     }
 }

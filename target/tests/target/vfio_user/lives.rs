@@ -99,7 +99,7 @@ fn what_a_guest_asked_for_before_it_was_gone_is_not_begun_by_a_server_that_was_h
             });
         });
         is_held.recv().unwrap();
-        // More messages than are read in one turn.
+        // More messages than are read in one iteration.
         for at in 0..50u32 {
             let write = guest.transfer(0x01, 9, 1, DATA_AT);
             guest.place(&mut queue, write);

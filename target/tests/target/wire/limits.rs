@@ -385,7 +385,7 @@ fn reconnecting_does_not_renew_a_hosts_memory() {
 }
 
 #[test]
-fn a_host_with_many_busy_queues_does_not_get_a_turn_for_each() {
+fn a_host_with_many_busy_queues_does_not_get_an_iteration_for_each() {
     const COMMANDS: usize = 500;
     const RESPONSE_BYTES: usize = 24;
     run(async {

@@ -26,7 +26,7 @@ fn a_connection_initialises_connects_and_moves_data() {
     });
 }
 
-/// On a thread that polls, its connection looks at the socket itself, a block and its command at a time.
+/// On a thread that polls, its connection polls the socket itself, a block and its command at a time.
 #[test]
 fn a_host_that_is_alone_is_served_as_any_other() {
     run(async {

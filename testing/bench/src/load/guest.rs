@@ -124,7 +124,7 @@ pub struct Guest {
     started: Vec<Instant>,
     /// How long it waits for a completion.
     timeout: Duration,
-    /// It sleeps between its looks at the queue.
+    /// It sleeps between its polls of the queue.
     is_patient: bool,
 }
 

@@ -80,18 +80,18 @@ struct Pair {
 }
 
 impl Pair {
-    /// Runs a turn, and returns what it has received.
-    fn turn(&mut self, cx: &mut Context<'_>) -> Poll<usize> {
+    /// Runs an iteration, and returns what it has received.
+    fn iterate(&mut self, cx: &mut Context<'_>) -> Poll<usize> {
         let received = self.stream.poll_receive(cx, &mut self.framer, 4096);
         let _ = self.stream.poll_send(cx, &mut self.queue);
         self.stream.hand_over(cx, &mut self.queue, &mut self.framer, 4096);
         received.map(Result::unwrap)
     }
 
-    /// Runs turns until there is a job, and starts that on another thread.
+    /// Runs iterations until there is a job, and starts that on another thread.
     async fn start_job(&mut self) -> std::thread::JoinHandle<()> {
         let job = poll_fn(|cx| {
-            assert!(self.turn(cx).is_pending());
+            assert!(self.iterate(cx).is_pending());
             self.crew.take_job(0).map_or(Poll::Pending, Poll::Ready)
         });
         let job = job.await;
@@ -145,7 +145,7 @@ fn what_does_not_fit_the_socket_is_sent_later_and_in_order() {
             peer.read_exact(&mut all).map(|()| all).unwrap()
         });
         poll_fn(|cx| {
-            assert!(pair.turn(cx).is_pending());
+            assert!(pair.iterate(cx).is_pending());
             match pair.queue.len() + pair.stream.unsent_bytes() {
                 0 => Poll::Ready(()),
                 _ => Poll::Pending,
@@ -190,9 +190,9 @@ fn what_a_paused_job_has_read_is_unread_and_the_close_behind_it_is_seen() {
         borrower.join().unwrap();
         assert!(pair.stream.poll_send(cx, &mut pair.queue).is_pending());
         assert!(!pair.stream.is_drained(cx), "it has returned, with its bytes");
-        assert_eq!(pair.turn(cx), Poll::Ready(3));
+        assert_eq!(pair.iterate(cx), Poll::Ready(3));
         assert!(pair.stream.take_delay().unwrap().elapsed() >= SLOW);
         assert!(pair.stream.is_drained(cx) && pair.framer.pending_bytes() == 3);
-        assert_eq!(poll_fn(|cx| pair.turn(cx)).await, 0, "read by this thread");
+        assert_eq!(poll_fn(|cx| pair.iterate(cx)).await, 0, "read by this thread");
     });
 }

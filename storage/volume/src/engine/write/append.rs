@@ -90,7 +90,7 @@ fn poll_for_more_writes(core: &Core) -> Option<PooledFuture<()>> {
         BLOCKS_MAX.. => group_commit.filled(),
         _ => {
             if group_commit.keeps_polling(|| env.now())
-                && let Some(poll) = env.look()
+                && let Some(poll) = env.next_poll()
             {
                 return Some(poll);
             }

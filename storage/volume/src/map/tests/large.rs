@@ -473,7 +473,7 @@ fn lookups_go_on_while_runs_are_merged_away_under_them_and_their_bands_are_freed
 fn what_lives_in_bands_is_found_in_one_pass_while_the_map_changes() {
     let bands = BTreeSet::from([BandId(3), BandId(7)]);
     let (mut told, mut gave_up) = (0, 0);
-    for turns in (0..600).step_by(40) {
+    for iterations in (0..600).step_by(40) {
         let store = MemoryStore::new(50);
         let map = filled(&store, 8);
         // Every other block is written anew. That becomes a run, and then both runs are merged and their blocks freed.
@@ -491,7 +491,7 @@ fn what_lives_in_bands_is_found_in_one_pass_while_the_map_changes() {
             }
         };
         let pass = async {
-            for _ in 0..turns {
+            for _ in 0..iterations {
                 pause().await;
             }
             map.residents(&bands).await

@@ -17,7 +17,7 @@ use crate::seams::{Env, Timestamp};
 use crate::testing::lossy::{LossyReceiver, lossy_channel};
 use crate::testing::rng::Rng;
 
-/// What a look at the event queue takes.
+/// What a poll of the event queue takes.
 const POLL: Duration = Duration::from_micros(2);
 
 /// The usual and the longest delay of a job, in microseconds. One in [`JOBS_PER_PAUSE`] meets a paused thread.
@@ -76,7 +76,7 @@ impl Env for SimEnv {
         })
     }
 
-    fn look(&self) -> Option<PooledFuture<()>> {
+    fn next_poll(&self) -> Option<PooledFuture<()>> {
         Some(self.sleep_until(self.now().after(POLL)))
     }
 
