@@ -1,6 +1,6 @@
 //! Fault tests on real agents, as binaries: nothing depends on this crate. The simulator is the crate `weft-sim`.
 //!
-//! - `guest` (`src/bin/guest`): the Linux kernel as a host of a volume, and its nvmet as a third-party drive, in
+//! - `guest` (`src/bin/guest`): the Linux kernel as a host of a volume, and its nvmet as an external drive, in
 //!   QEMU guests ([`guest`]).
 //! - `chaos` and `weft-chaos` ([`command`]): real agents under a seeded [`nemesis`], [`clients`] that record a [`history`],
 //!   and a [`checker`] that says whether any correct volume could have behaved so. A [`scenario`] replaces the nemesis

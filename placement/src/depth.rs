@@ -1,6 +1,6 @@
 //! How deep bands can be stacked on domains of unequal space: what a pool really holds.
 //!
-//! Free space that lies on too few domains is out of reach for bands of k + m columns, however much of it there is. A
+//! Free space that lies on too few domains is not allocatable to bands of k + m columns, however much of it there is. A
 //! pool that counted it as its reserve would let hosts fill the domains that are scarce, and then have no band for
 //! itself.
 

@@ -12,9 +12,9 @@ use crate::topology::{Domain, DomainLevel, Drive};
 pub struct Survivable {
     /// Drives: m.
     pub drives: u8,
-    /// Nodes and boxes.
+    /// Nodes and external targets.
     pub nodes: u8,
-    /// Racks; a node or box without one counts as a rack of its own.
+    /// Racks; a node or external target without one counts as a rack of its own.
     pub racks: u8,
 }
 

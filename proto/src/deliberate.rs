@@ -22,7 +22,7 @@ pub enum Bug {
     /// A sealed band is freed although the page map still refers to the band.
     FreeBandTooEarly,
     /// A chunk with a write of unknown outcome is not recorded as in doubt.
-    ForgetUnsettled,
+    ForgetInDoubt,
     /// The closed-stripe watermark covers stripes that are still in flight.
     ClosedThroughTooHigh,
     /// A copy that compaction made replaces a newer version of its block.
@@ -133,7 +133,7 @@ impl Bug {
         Self::DropLastStripe,
         Self::ForgetChecksum,
         Self::FreeBandTooEarly,
-        Self::ForgetUnsettled,
+        Self::ForgetInDoubt,
         Self::ClosedThroughTooHigh,
         Self::CopyWinsOverNewer,
         Self::LowerSequenceWins,

@@ -30,7 +30,7 @@ integer_id!(
     NodeId(u32), "n"
 );
 integer_id!(
-    /// A drive of the cluster, local to a node or third-party. Assigned by metadata, never reused.
+    /// A drive of the cluster, local to a node or external. Assigned by metadata, never reused.
     DriveId(u32), "d"
 );
 integer_id!(

@@ -589,7 +589,7 @@ async fn compare_and_write(
         return extended::compare_and_write(writing, range.start, gather(&first.data), gather(&second.data))
             .await;
     }
-    // All other writes wait meanwhile, and what is compared may lie on drives that are away. Nothing is written yet.
+    // All other writes wait meanwhile, and what is compared may lie on drives that are offline. Nothing is written yet.
     let compared = async {
         let pass = enter(comparing, Kind::Exclusive).await;
         let pass = pass.map_err(|late| status_of(writing, &late))?;

@@ -26,7 +26,7 @@ use super::tiers::Tiers;
 /// The size of each drive. It holds all volumes twice, as a change of their codes needs.
 const DRIVE_MIB: u32 = 160;
 
-/// How often a run has taken drives away and read a volume.
+/// How often a run has taken drives offline and read a volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Trials {
     /// While the volume had a gap.

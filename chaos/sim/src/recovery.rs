@@ -115,7 +115,7 @@ fn is_noticed(cluster: &Rc<Cluster>, backup: ClusterState) -> bool {
     is_noticed
 }
 
-/// Takes up to m drives away for good, as long as 1 + m are left. Returns how many.
+/// Takes up to m drives offline for good, as long as 1 + m are left. Returns how many.
 fn lose_drives(cluster: &Cluster, lost: &ClusterState) -> u64 {
     let bands = lost
         .layouts
@@ -158,7 +158,7 @@ fn recover(cluster: &Rc<Cluster>, lost: &ClusterState, backup: &ClusterState) ->
     recover_with(cluster, lost, catalog, missing)
 }
 
-/// Loses the metadata and one drive while the server `stale` is away. That server is back for the recovery, and another
+/// Loses the metadata and one drive while the server `stale` is offline. That server is back for the recovery, and another
 /// one starts late. `before` is the map at the start of the outage.
 pub(super) fn lose_metadata_in_outage(
     cluster: &Rc<Cluster>,

@@ -342,13 +342,13 @@ impl Directory for RaftDirectory {
         volume: VolumeId,
         epoch: Epoch,
         replacement: Replacement,
-        settled: bool,
+        drained: bool,
     ) -> LocalBoxFuture<'static, Result<Band, DirectoryError>> {
         let reply = self.ask(Command::InstallReplacement {
             volume,
             epoch,
             replacement,
-            settled,
+            settled: drained,
         });
         async move {
             match reply.await {
@@ -368,13 +368,13 @@ impl Directory for RaftDirectory {
         volume: VolumeId,
         epoch: Epoch,
         replacement: Replacement,
-        settled: bool,
+        drained: bool,
     ) -> LocalBoxFuture<'static, Result<(), DirectoryError>> {
         let reply = self.propose(Command::ReturnReplacement {
             volume,
             epoch,
             replacement,
-            settled,
+            settled: drained,
         });
         async move { reply.await.map(drop) }.boxed_local()
     }

@@ -208,7 +208,7 @@ pub async fn fence_dead(
         let (host, key) = (cluster.fencing_host_id, cluster.fencing_key);
         namespace.preempt_and_abort(host, key, dead.0, RESERVATION).await
     } else {
-        namespace.settle_preempted().await
+        namespace.drain_preempted().await
     }
 }
 

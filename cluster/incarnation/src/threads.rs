@@ -157,7 +157,7 @@ impl Thread {
     }
 
     /// Returns those of `chunks` that no write of any other thread can reach.
-    pub(crate) async fn settled_on_others(
+    pub(crate) async fn drained_on_others(
         &self,
         drive: DriveId,
         mut chunks: Vec<QuarantinedChunk>,
@@ -169,10 +169,10 @@ impl Thread {
             .enumerate()
             .filter(|(index, _)| *index != self.index)
         {
-            let (reply, settled) = oneshot::channel();
+            let (reply, drained) = oneshot::channel();
             // A thread that has ended proves nothing.
             let _ = inbox.send(Question { drive, chunks, reply });
-            chunks = settled.await.unwrap_or_default();
+            chunks = drained.await.unwrap_or_default();
         }
         chunks
     }

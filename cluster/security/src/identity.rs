@@ -308,7 +308,7 @@ impl Identity {
                 if claims.version <= trust.version {
                     return Err(Denial::Revoked);
                 }
-                // An agent that was away must accept a node that has joined since, which may be the leader by now.
+                // An agent that was offline must accept a node that has joined since, which may be the leader by now.
                 if !matches!(subject, Subject::Node(_))
                     || certificate::verify(chain, authorities(false)).is_err()
                 {

@@ -113,20 +113,20 @@ fn a_removed_voter_gains_nothing_from_the_authority_key() {
 }
 
 #[test]
-fn a_node_that_was_away_accepts_new_nodes_and_authorities_but_no_new_operator() {
+fn a_node_that_was_offline_accepts_new_nodes_and_authorities_but_no_new_operator() {
     let mut cluster = TestCluster::new(CLUSTER);
     let old = Identity::of_credential(cluster.credential("old", Role::Administrator, 600));
-    let away = frozen(&cluster.node(NodeId(1)));
+    let offline = frozen(&cluster.node(NodeId(1)));
     let mut cluster = cluster.rotated().rotated();
     let new = cluster.node(NodeId(2));
-    assert_eq!(seen(&new, &away).unwrap(), "node n2");
-    assert_eq!(seen(&away, &new).unwrap(), "node n1");
+    assert_eq!(seen(&new, &offline).unwrap(), "node n2");
+    assert_eq!(seen(&offline, &new).unwrap(), "node n1");
     let operator = cluster.credential("new", Role::Administrator, 600);
     assert_eq!(
-        away.authenticate(Some(operator.chain())),
+        offline.authenticate(Some(operator.chain())),
         Err(Denial::NotKnownYet)
     );
-    assert!(seen(&old, &away).is_ok() && !old.has_met_newer_authority());
+    assert!(seen(&old, &offline).is_ok() && !old.has_met_newer_authority());
     assert!(seen(&old, &new).is_ok() && old.has_met_newer_authority());
 }
 

@@ -32,7 +32,7 @@ weft_proto::metrics! {
     pub(crate) OPENING_VOLUMES = "weft_agent_opening_volumes", Gauge, "", [],
         "Volumes that this agent owns but does not serve yet, because it is fencing the previous owner, \
          recovering, or waiting for drives.";
-    pub(crate) SILENCED_VOLUMES = "weft_agent_silenced_volumes", Gauge, "", [],
+    pub(crate) LEASE_LOST_VOLUMES = "weft_agent_silenced_volumes", Gauge, "", [],
         "Volumes owned by this agent that have lost their lease because too few of their drives respond. \
          Their hosts are redirected to other paths.";
     pub(crate) SURRENDERS = "weft_agent_surrenders_total", Counter, "epochs", [],

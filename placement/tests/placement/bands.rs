@@ -193,12 +193,12 @@ fn a_drive_without_room_for_a_registrant_is_used_by_those_who_are_registered() {
 }
 
 #[test]
-fn a_third_party_box_is_a_domain_of_its_own() {
+fn an_external_target_is_a_domain_of_its_own() {
     let mut drives = cluster(2, 1);
     for id in [3, 4, 5] {
-        let mut third_party = drive(id, 0, 10_000);
-        third_party.home = Home::Box("array".into());
-        drives.push(third_party);
+        let mut external = drive(id, 0, 10_000);
+        external.home = Home::Box("array".into());
+        drives.push(external);
     }
     let band = one(drives.clone(), &request(geometry(2, 1), 1));
     assert_eq!(band.drives.iter().filter(|drive| drive.0 >= 3).count(), 1);

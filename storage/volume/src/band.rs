@@ -150,7 +150,7 @@ impl WriteTracker {
         let of_column = &self.by_column[usize::from(column)];
         of_column.set(of_column.get() - 1);
         self.outstanding.set(self.outstanding.get() - 1);
-        if *result == Err(BlockError::Unknown) && !planted(Bug::ForgetUnsettled) {
+        if *result == Err(BlockError::Unknown) && !planted(Bug::ForgetInDoubt) {
             self.unknown.borrow_mut().insert(chunk);
         }
     }

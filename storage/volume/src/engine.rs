@@ -315,9 +315,9 @@ impl Engine {
 
     /// Tells the engine whether the pool is low on space. If so, the engine reclaims garbage without waiting until its own
     /// request for a band is refused.
-    pub fn set_low_on_space(&self, tight: bool) {
-        self.0.map().survey_closely(tight);
-        if self.0.space.set_low(tight) {
+    pub fn set_low_on_space(&self, is_low_on_space: bool) {
+        self.0.map().survey_closely(is_low_on_space);
+        if self.0.space.set_low(is_low_on_space) {
             self.0.compaction.wake();
         }
     }

@@ -162,24 +162,24 @@ pub trait Directory {
     ) -> LocalBoxFuture<'static, Result<Replacement, DirectoryError>>;
 
     /// Installs a rebuilt chunk as its column, by compare-and-swap on the band's version, and returns the updated band.
-    /// Every write to the new chunk must have completed durably, and no further write may be sent. `settled` says whether
+    /// Every write to the new chunk must have completed durably, and no further write may be sent. `drained` says whether
     /// every write of this epoch to the replaced chunk has completed with a known outcome.
     fn install_replacement(
         &self,
         volume: VolumeId,
         epoch: Epoch,
         replacement: Replacement,
-        settled: bool,
+        drained: bool,
     ) -> LocalBoxFuture<'static, Result<Band, DirectoryError>>;
 
-    /// Gives back the chunk of an attempt that ends without an installation. `settled` says whether every write to the chunk
+    /// Gives back the chunk of an attempt that ends without an installation. `drained` says whether every write to the chunk
     /// has completed with a known outcome.
     fn return_replacement(
         &self,
         volume: VolumeId,
         epoch: Epoch,
         replacement: Replacement,
-        settled: bool,
+        drained: bool,
     ) -> LocalBoxFuture<'static, Result<(), DirectoryError>>;
 
     /// Gives back bands that were granted and never written.

@@ -140,10 +140,10 @@ pub struct GarbageMax {
 const BUSY_BANDS_MAX: usize = 1 << 16;
 
 impl GarbageMax {
-    /// Returns the share that applies to a volume with `bands` sealed bands. `tight` means that the pool is low on space, and
+    /// Returns the share that applies to a volume with `bands` sealed bands. `is_low_on_space` means that the pool is low on space, and
     /// `quiet` that hosts have filled no band for a while.
-    pub(crate) fn now(self, tight: bool, quiet: bool, bands: usize) -> f64 {
-        match (tight, quiet) {
+    pub(crate) fn now(self, is_low_on_space: bool, quiet: bool, bands: usize) -> f64 {
+        match (is_low_on_space, quiet) {
             (false, false) if bands <= BUSY_BANDS_MAX => self.busy,
             (false, _) | (true, false) => self.settled,
             (true, true) => self.wanted,
@@ -178,7 +178,7 @@ mod tests {
     #[test]
     fn garbage_is_kept_by_busy_volumes_of_not_too_many_bands_and_given_up_where_it_is_wanted() {
         let shares = GarbageMax::default();
-        for (tight, quiet, bands, share) in [
+        for (is_low_on_space, quiet, bands, share) in [
             (false, false, 65_536, 0.75),
             (false, false, 65_537, 0.5),
             (false, true, 100, 0.5),
@@ -186,10 +186,10 @@ mod tests {
             (true, true, 100, 0.15),
             (true, true, 65_537, 0.15),
         ] {
-            let now = shares.now(tight, quiet, bands);
+            let now = shares.now(is_low_on_space, quiet, bands);
             assert!(
                 (now - share).abs() < f64::EPSILON,
-                "{now} of {bands} bands, tight {tight}, quiet {quiet}"
+                "{now} of {bands} bands, tight {is_low_on_space}, quiet {quiet}"
             );
         }
     }

@@ -260,7 +260,7 @@ impl ReservedNamespace {
     ///
     /// # Errors
     /// [`ReservationError`]. [`ReservationError::NotPersisted`] is reported after the wait: the victim is fenced now, but
-    /// might be registered again after a power loss. A conflict is reported only after [`Self::settle_preempted`] has
+    /// might be registered again after a power loss. A conflict is reported only after [`Self::drain_preempted`] has
     /// succeeded, because the caller concludes from "no host has this key" that the victim is fenced.
     pub async fn preempt_and_abort(
         &self,
@@ -272,7 +272,7 @@ impl ReservedNamespace {
         let changed = self.change(true, |table| table.preempt(host, current_key, preempt_key, rtype));
         let (version, victims) = match changed {
             Err(Refused::Conflict) => {
-                return self.settle_preempted().await.and(Err(Refused::Conflict.into()));
+                return self.drain_preempted().await.and(Err(Refused::Conflict.into()));
             }
             changed => changed?,
         };
@@ -397,7 +397,7 @@ impl ReservedNamespace {
     ///
     /// # Errors
     /// [`ReservationError::NotPersisted`]: the victims might be registered again after a power loss.
-    pub async fn settle_preempted(&self) -> Result<(), ReservationError> {
+    pub async fn drain_preempted(&self) -> Result<(), ReservationError> {
         self.drain_all_threads().await?;
         self.0.shared.persist().await
     }

@@ -19,7 +19,7 @@ use crate::threads::Question;
 use crate::time::within;
 
 /// Returns those of `chunks` that no write of this data thread can reach any more.
-async fn settled(
+async fn drained(
     ownership: &Ownership,
     drive: DriveId,
     mut chunks: Vec<QuarantinedChunk>,
@@ -46,14 +46,14 @@ async fn settled(
     }
 }
 
-/// Tells the other data threads which chunks are settled on this one, for as long as the incarnation lives.
+/// Tells the other data threads which chunks are drained on this one, for as long as the incarnation lives.
 pub(super) async fn serve_other_threads(ownership: Rc<Ownership>) {
     let Some(mut inbox) = ownership.parts().thread.take_inbox() else {
         return;
     };
     while let Some(Question { drive, chunks, reply }) = inbox.recv().await {
         let this = Rc::clone(&ownership);
-        ownership.spawn(async move { _ = reply.send(settled(&this, drive, chunks).await) });
+        ownership.spawn(async move { _ = reply.send(drained(&this, drive, chunks).await) });
     }
 }
 
@@ -70,11 +70,11 @@ pub(super) async fn release(ownership: &Ownership) -> Vec<DriveId> {
         if !map.drives.get(drive).is_some_and(|drive| map.in_service(drive)) {
             return Vec::new();
         }
-        let chunks = settled(ownership, *drive, listed.clone()).await;
+        let chunks = drained(ownership, *drive, listed.clone()).await;
         if chunks.is_empty() || planted(Bug::ReleaseSkipsOtherThreads) {
             return chunks;
         }
-        parts.thread.settled_on_others(*drive, chunks).await
+        parts.thread.drained_on_others(*drive, chunks).await
     });
     let released = join_all(proofs).await;
     let held = by_drive

@@ -29,7 +29,7 @@ const UNREADABLE_RETRY: Duration = Duration::from_secs(5);
 /// Longest pause between two attempts of a takeover that has to wait. Before, a quarter of what it has waited.
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// Between two polls of third parties' drives.
+/// Between two polls of external drives.
 const EXTERNAL_DRIVES_POLL: Duration = Duration::from_secs(3);
 
 /// Why a takeover cannot go on yet.
@@ -43,7 +43,7 @@ enum NotFenced {
         "the former owner may still be writing to {band}; too many drives do not respond to fencing: {}",
         list(.missing)
     )]
-    Away { band: BandId, missing: Vec<DriveId> },
+    Offline { band: BandId, missing: Vec<DriveId> },
 }
 
 /// Whether a takeover may go on although these drives may still hear from the dead.
@@ -59,7 +59,7 @@ fn check_fenced(grant: &EpochGrant, unfenced: &BTreeSet<DriveId>) -> Result<(), 
         let columns = band.columns.iter().map(|column| column.drive);
         let missing: Vec<DriveId> = columns.filter(|drive| unfenced.contains(drive)).collect();
         if missing.len() > usize::from(band.geometry.m) {
-            return Err(NotFenced::Away {
+            return Err(NotFenced::Offline {
                 band: band.id,
                 missing,
             });
@@ -350,7 +350,7 @@ impl Ownership {
         Some(missing)
     }
 
-    /// Fences the dead on third parties' drives, for as long as the incarnation lives. No agent does so as it does on
+    /// Fences the dead on external drives, for as long as the incarnation lives. No agent does so as it does on
     /// its own drives, and they have room for few registrants.
     pub async fn fence_on_external_drives(self: Rc<Self>) {
         loop {
@@ -413,7 +413,7 @@ mod tests {
             from_drives: false,
             is_surrendered: false,
         };
-        let check = |away: &[u32]| check_fenced(&grant, &away.iter().copied().map(DriveId).collect());
+        let check = |offline: &[u32]| check_fenced(&grant, &offline.iter().copied().map(DriveId).collect());
         assert!(check(&[]).is_ok());
         assert!(
             check(&[1, 2]).is_ok(),

@@ -271,7 +271,7 @@ impl Metadata for Says {
     }
 }
 
-/// A third party's box that loses power does that, and whoever lives goes on with what lies there.
+/// An external target that loses power does that, and whoever lives goes on with what lies there.
 #[test]
 fn a_drive_that_forgot_everybody_is_trusted_again_once_raft_knows_that_nobody_fenced_this_incarnation_there()
 {

@@ -512,7 +512,7 @@ fn an_owner_that_alone_has_lost_the_drives_leaves_its_volumes_to_others() {
 }
 
 /// Returns a drive of the cluster's only external target.
-fn drive_of_a_box(number: u32) -> NewDrive {
+fn external_drive(number: u32) -> NewDrive {
     NewDrive {
         home: DriveHome::External {
             transport: weft_proto::fabrics::TransportType::Tcp,
@@ -527,31 +527,33 @@ fn drive_of_a_box(number: u32) -> NewDrive {
 
 /// An external target is one failure domain, which redundancy covers. The leader never declares the target down.
 #[test]
-fn an_owner_that_is_served_outlives_a_box_with_most_of_the_drives() {
+fn an_owner_that_is_served_outlives_an_external_target_with_most_of_the_drives() {
     let scene = Scene::new();
-    let box_is_down = Rc::<Cell<bool>>::default();
+    let target_is_down = Rc::<Cell<bool>>::default();
     for drive in NODES + 1..=2 * NODES + 1 {
-        scene.service.must(Command::AddDrive(drive_of_a_box(drive)));
-        scene.fabric.add(DriveId(drive), Rc::new(willing(&box_is_down)));
+        scene.service.must(Command::AddDrive(external_drive(drive)));
+        scene
+            .fabric
+            .add(DriveId(drive), Rc::new(willing(&target_is_down)));
     }
     take_over(&scene.service);
     scene.follow();
     assert_eq!(scene.served(), Some(Epoch(1)));
-    box_is_down.set(true);
+    target_is_down.set(true);
     scene.pass();
     scene.pass();
     assert_eq!(scene.fabric.wait_until_fenced().now_or_never(), None);
 }
 
 #[test]
-fn the_dead_make_room_on_a_third_partys_drive() {
+fn the_dead_make_room_on_an_external_drive() {
     let scene = Scene::new();
     let service = &scene.service;
     let drive = DriveId(NODES + 1);
     service.must(Command::AddDrive(NewDrive {
         // The cluster and two incarnations.
         registrants_max: 3,
-        ..drive_of_a_box(drive.0)
+        ..external_drive(drive.0)
     }));
     let drives = BTreeSet::from([drive]);
     for incarnation in [1, 2].map(IncarnationId) {

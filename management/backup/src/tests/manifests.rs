@@ -101,7 +101,7 @@ async fn a_leftover_record_of_progress_is_not_reported_as_a_deleted_backup() {
 }
 
 #[tokio::test]
-async fn a_restore_skips_damaged_and_unreadable_objects_but_not_a_repository_that_is_away() {
+async fn a_restore_skips_damaged_and_unreadable_objects_but_not_a_repository_that_is_offline() {
     #[derive(Default)]
     struct Lenient {
         volume: Volume,

@@ -189,7 +189,7 @@ fn a_removed_leader_leaves_as_well() {
 
 #[test]
 fn voters_that_could_not_decide_are_not_chosen() {
-    // The third is away for a moment. Without the second the first would wait for it.
+    // The third is offline for a moment. Without the second the first would wait for it.
     let mut group = Group::new(3, 3, [1, 2, 3]);
     group.members.ready.remove(&3);
     group.remove_node(2);

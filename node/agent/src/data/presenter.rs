@@ -47,7 +47,7 @@ use crate::data::route::{Served, Slot};
 use crate::data::shards::Shards;
 use crate::data::withdrawn_secrets::WithdrawnSecrets;
 use crate::filters::{self, VolumeFilters};
-use crate::metrics::{OPENING_VOLUMES, SILENCED_VOLUMES, SURRENDERS};
+use crate::metrics::{LEASE_LOST_VOLUMES, OPENING_VOLUMES, SURRENDERS};
 pub(super) use drives::drive_subnqn_for;
 
 /// Controller IDs of each slot of a subsystem. Nodes present the same subsystems, so their ranges must not overlap.
@@ -179,7 +179,7 @@ impl Presenter {
             shards,
             withdrawn,
         } = parts;
-        gauge!(SILENCED_VOLUMES).set(0);
+        gauge!(LEASE_LOST_VOLUMES).set(0);
         counter!(SURRENDERS).increment(0);
         Rc::new(Self {
             registry,
@@ -308,7 +308,7 @@ impl Presenter {
     fn update_lease_lost_gauge(&self) {
         let engines = self.engines.borrow();
         let lease_lost = engines.values().filter(|engine| engine.lease_lost).count();
-        gauge!(SILENCED_VOLUMES).set(lease_lost as f64);
+        gauge!(LEASE_LOST_VOLUMES).set(lease_lost as f64);
     }
 
     /// Applies a cluster map to the subsystems and the discovery log.

@@ -1,5 +1,5 @@
 //! Remembers whether a write to an external drive has ever ended with an unknown outcome. NVMe gives a live host no way
-//! to learn that such a write has ended, so only a fence settles it.
+//! to learn that such a write has ended, so only a fence ends the doubt.
 
 use std::cell::Cell;
 use std::rc::Rc;

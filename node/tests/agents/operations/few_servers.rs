@@ -40,7 +40,7 @@ fn append(agents: &Agents, subnqn: &Nqn, chunks: Range<u64>) {
 
 #[test]
 #[ignore = ".ci/full slow"]
-fn three_servers_lose_one_after_another_was_away_under_writes() {
+fn three_servers_lose_one_after_another_was_offline_under_writes() {
     let directory = folder();
     let mut agents = servers(directory.path(), &[3, 3, 3]);
     expect(

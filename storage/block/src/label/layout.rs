@@ -58,7 +58,7 @@ struct Header {
     drive_uuid: [u8; 16],
     /// Number of the drive, or [`NO_ID`] before metadata gave one.
     drive: U32,
-    /// Number of the node that serves it, or [`NO_ID`] for a third-party drive.
+    /// Number of the node that serves it, or [`NO_ID`] for an external drive.
     node: U32,
     /// Where the copy belongs: 0 at the start of the drive, 1 at its end.
     place: u8,

@@ -38,7 +38,7 @@ async fn a_label_is_read_back_from_every_kind_of_device() {
     }
 }
 
-/// A third-party drive whose transfers are small.
+/// An external drive whose transfers are small.
 struct SmallTransfers(Device);
 
 impl BlockDevice for SmallTransfers {

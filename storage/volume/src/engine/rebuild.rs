@@ -249,13 +249,13 @@ async fn install(core: &Rc<Core>, band: &Rc<BandState>, attempt: &Attempt) -> Re
     core.rebuild.set_step(band.id, Step::Installing);
     loop {
         // The directory tracks in-doubt writes of earlier epochs.
-        let settled = band.band.borrow().epoch == core.epoch
+        let drained = band.band.borrow().epoch == core.epoch
             && band.sent.is_drained()
             && old.is_none_or(|old| band.sent.is_known(old));
         let result = core
             .deps
             .directory
-            .install_replacement(core.volume, core.epoch, replacement, settled)
+            .install_replacement(core.volume, core.epoch, replacement, drained)
             .await;
         match result {
             Ok(now) => {

@@ -74,10 +74,10 @@ impl Core {
 
 impl Engine {
     /// Does [`Self::set_pressure`] and [`Self::set_low_on_space`] for the fast pool.
-    pub fn set_fast_pressure(&self, pressure: Pressure, tight: bool) {
+    pub fn set_fast_pressure(&self, pressure: Pressure, is_low_on_space: bool) {
         let core = &self.0;
         let space = &core.tiers.fast_space;
-        if space.set_low(tight) | space.set_pressure(pressure, core.deps.env.now()) {
+        if space.set_low(is_low_on_space) | space.set_pressure(pressure, core.deps.env.now()) {
             core.compaction.wake();
             core.write.wake();
         }

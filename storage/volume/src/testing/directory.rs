@@ -218,10 +218,10 @@ impl Directory for SimDirectory {
         volume: VolumeId,
         epoch: Epoch,
         replacement: Replacement,
-        settled: bool,
+        drained: bool,
     ) -> LocalBoxFuture<'static, Result<Band, DirectoryError>> {
         self.call("install replacement", move |metadata, world| {
-            metadata.install_replacement(world, volume, epoch, replacement, settled)
+            metadata.install_replacement(world, volume, epoch, replacement, drained)
         })
     }
 
@@ -230,10 +230,10 @@ impl Directory for SimDirectory {
         volume: VolumeId,
         epoch: Epoch,
         replacement: Replacement,
-        settled: bool,
+        drained: bool,
     ) -> LocalBoxFuture<'static, Result<(), DirectoryError>> {
         self.call("return replacement", move |metadata, world| {
-            metadata.return_replacement(world, volume, epoch, replacement, settled)
+            metadata.return_replacement(world, volume, epoch, replacement, drained)
         })
     }
 }

@@ -41,7 +41,7 @@ struct Fill {
 }
 
 impl Fill {
-    /// Returns whether the pool is tight, and its pressure, by about the thresholds of the metadata service.
+    /// Returns whether the pool is low on space, and its pressure, by about the thresholds of the metadata service.
     fn pressure(&self, live_bytes: u64) -> (bool, Pressure) {
         let short = (self.total / 60).max(2);
         let is_short = self.left < short;

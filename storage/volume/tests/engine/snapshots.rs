@@ -235,7 +235,7 @@ impl Owner {
         }
     }
 
-    /// Does what the healer does, more often. Any of it may fail while a drive is away.
+    /// Does what the healer does, more often. Any of it may fail while a drive is offline.
     async fn healer(self, mut rng: Rng) {
         loop {
             self.pause(&mut rng, 5000).await;
@@ -429,7 +429,7 @@ fn snapshots_never_change_whatever_happens_around_them() {
         let (k, m) = if seed % 4 == 3 { (4, 2) } else { (2, 1) };
         let scene = Scene::new(seed, spec(k, m), seed % 2 == 1);
         let (world, mut rng) = (&scene.fabric.world, Rng::new(seed).fork(99));
-        let away = world.drive(DriveId(1));
+        let offline = world.drive(DriveId(1));
         for round in 0..8 {
             let owner = scene.open(None).unwrap();
             scene.run(&owner, Owner::verify);
@@ -449,7 +449,7 @@ fn snapshots_never_change_whatever_happens_around_them() {
                 assert!(world.run_until(|| false).is_err());
                 world.go_on();
                 if !is_last && round >= 5 {
-                    away.set_health(Health::Dead);
+                    offline.set_health(Health::Dead);
                 }
             }
             scene.fabric.crash(InFlight::Mixed);

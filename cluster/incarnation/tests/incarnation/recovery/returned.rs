@@ -8,7 +8,7 @@ use super::*;
 /// A cluster that has run the whole script and has then lost its metadata.
 struct Outage {
     scene: Scene,
-    /// The catalog in the labels of the drives that are away.
+    /// The catalog in the labels of the drives that are offline.
     former: Catalog,
 }
 
@@ -83,14 +83,14 @@ fn returned_drives_restore_a_doubtful_or_lost_volume_completely() {
     for first in 1..=DRIVES {
         for second in first..=DRIVES {
             let outage = Outage::new();
-            let away = all_but(&[first, second]);
-            println!("without {away:?}");
-            let partial = outage.plan(&away, |_| ());
+            let offline = all_but(&[first, second]);
+            println!("without {offline:?}");
+            let partial = outage.plan(&offline, |_| ());
             assert_ne!(partial.findings[0].verdict, Verdict::Complete);
             outage.scene.restore(partial);
             // A recovery in between, which still lacks the drives, must pass the record on.
             if first == second {
-                outage.scene.restore(outage.plan(&away, |_| ()));
+                outage.scene.restore(outage.plan(&offline, |_| ()));
             }
             let whole = outage.plan(&[], |_| ());
             assert_eq!(
@@ -99,7 +99,7 @@ fn returned_drives_restore_a_doubtful_or_lost_volume_completely() {
                 "{:?}",
                 whole.findings
             );
-            assert_eq!(whole.returned_drives.len(), away.len());
+            assert_eq!(whole.returned_drives.len(), offline.len());
             assert_eq!(whole.missing_drives, [""; 0]);
             assert_eq!(whole.cluster.absences, []);
             outage.scene.restore(whole);
@@ -111,9 +111,9 @@ fn returned_drives_restore_a_doubtful_or_lost_volume_completely() {
 #[test]
 fn a_lost_volume_returns_as_doubtful_once_its_space_may_have_been_reused() {
     let outage = Outage::new();
-    let away = all_but(&[1]);
+    let offline = all_but(&[1]);
     // With another key the scan finds no root.
-    let partial = outage.plan(&away, |survey| survey.key = HeaderKey([0; 32]));
+    let partial = outage.plan(&offline, |survey| survey.key = HeaderKey([0; 32]));
     assert_eq!(partial.findings[0].verdict, Verdict::Lost);
     outage.scene.restore(partial);
     let unused = outage.plan(&[], |_| ());

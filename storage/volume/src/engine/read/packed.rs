@@ -115,7 +115,7 @@ async fn read_neighbours(
     Ok(found)
 }
 
-/// Returns the `count` rows that hold `blocks`, and whether they were computed because their drive is slow or away.
+/// Returns the `count` rows that hold `blocks`, and whether they were computed because their drive is slow or offline.
 async fn read_span(core: &Rc<Core>, blocks: &[(Lba, MapEntry)], count: u32) -> (Column, bool) {
     let (lba, first) = &blocks[0];
     let Some(band) = core.band(first.band) else {

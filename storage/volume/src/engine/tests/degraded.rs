@@ -194,17 +194,24 @@ fn below_one_plus_m_columns_writes_wait_and_go_on_by_themselves() {
 
 #[test]
 fn a_drive_that_was_unreachable_is_in_service_a_moment_after_it_returns() {
-    for away_seconds in [3, 8, 17, 40] {
+    for offline_seconds in [3, 8, 17, 40] {
         let mut fixture = Fixture::new(6, 128, GEOMETRY, 32 * MIB);
         fixture.write(0, &[1]).unwrap();
         fixture.set_health(3, Health::Stalled);
         fixture.write(1, &[2; 64]).unwrap();
         fixture.set_health(3, Health::Dead);
-        fixture.world.run_for(Duration::from_secs(away_seconds)).unwrap();
+        fixture
+            .world
+            .run_for(Duration::from_secs(offline_seconds))
+            .unwrap();
         assert_eq!(fixture.engine.stats().drives_suspect, 1);
         fixture.set_health(3, Health::Serving);
         fixture.world.run_for(Duration::from_millis(1100)).unwrap();
-        assert_eq!(fixture.engine.stats().drives_suspect, 0, "after {away_seconds} s");
+        assert_eq!(
+            fixture.engine.stats().drives_suspect,
+            0,
+            "after {offline_seconds} s"
+        );
     }
 }
 
@@ -374,7 +381,7 @@ fn recovery_needs_all_but_m_columns_and_says_which_are_missing() {
 }
 
 #[test]
-fn a_drive_that_is_away_does_not_make_the_owner_hoard_bands() {
+fn a_drive_that_is_offline_does_not_make_the_owner_hoard_bands() {
     let mut fixture = Fixture::new(6, 256, Geometry { k: 4, m: 2 }, 64 * MIB);
     fixture.write(0, &[1]).unwrap();
     fixture.set_health(2, Health::Dead);
@@ -387,7 +394,7 @@ fn a_drive_that_is_away_does_not_make_the_owner_hoard_bands() {
 }
 
 #[test]
-fn writes_go_on_when_drives_come_back_after_too_many_were_away() {
+fn writes_go_on_when_drives_come_back_after_too_many_were_offline() {
     let mut fixture = Fixture::new(6, 256, Geometry { k: 4, m: 2 }, 64 * MIB);
     fixture.write(0, &[1]).unwrap();
     for round in 0..4 {
@@ -538,12 +545,12 @@ fn waits_for_a_stripe_with_a_bad_sector(behind_header: u64) {
     };
     let before: Vec<Vec<u64>> = (1..=6).map(|drive| holds(&fixture, drive)).collect();
     fixture.write(1, &[2]).unwrap();
-    let mut away = Vec::new();
+    let mut offline = Vec::new();
     for drive in 1..=6 {
         let new = holds(&fixture, drive);
         let header = new.iter().find(|at| !before[drive as usize - 1].contains(at));
         match header {
-            Some(_) if away.len() < 2 => away.push(drive),
+            Some(_) if offline.len() < 2 => offline.push(drive),
             Some(header) => fixture
                 .world
                 .drive(DriveId(drive))
@@ -551,8 +558,8 @@ fn waits_for_a_stripe_with_a_bad_sector(behind_header: u64) {
             None => {}
         }
     }
-    assert_eq!(away.len(), 2, "1 + m shards");
-    for drive in &away {
+    assert_eq!(offline.len(), 2, "1 + m shards");
+    for drive in &offline {
         fixture.set_health(*drive, Health::Dead);
     }
     let opened = fixture.try_fail_over();
@@ -560,7 +567,7 @@ fn waits_for_a_stripe_with_a_bad_sector(behind_header: u64) {
         matches!(opened, Err(VolumeError::TooManyMissing { missing: 3, .. })),
         "{opened:?}"
     );
-    for drive in &away {
+    for drive in &offline {
         fixture.set_health(*drive, Health::Serving);
     }
     fixture.fail_over();
@@ -793,7 +800,7 @@ fn neither_a_root_nor_a_move_waits_for_drives_that_a_part_of_the_map_lies_on() {
 }
 
 #[test]
-fn a_move_does_not_wait_for_what_compaction_asks_of_a_map_on_drives_that_are_away() {
+fn a_move_does_not_wait_for_what_compaction_asks_of_a_map_on_drives_that_are_offline() {
     let fixture = without_a_part_of_the_map();
     let core = &fixture.engine.0;
     core.space.request();

@@ -207,7 +207,7 @@ fn a_planned_move_copies_nothing() {
     assert!(pause < 100_000_000, "{pause} ns");
 }
 
-/// As a file system trims after files were deleted. The page map's cache is cold, and the pool so tight that its
+/// As a file system trims after files were deleted. The page map's cache is cold, and the pool so low on space that its
 /// garbage is looked at closely.
 #[test]
 fn a_planned_move_does_not_look_at_what_was_trimmed() {

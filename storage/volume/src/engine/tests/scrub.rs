@@ -472,7 +472,7 @@ fn compaction_keeps_a_band_whose_only_good_copy_of_a_block_is_offline() {
     good.set_health(Health::Serving);
     fixture.check_all();
 
-    // Once the block is dead, the band is freed although the drive stays away.
+    // Once the block is dead, the band is freed although the drive stays offline.
     good.set_health(Health::Dead);
     fixture.write(0, &[3]).unwrap();
     assert_eq!(empty_band(&fixture), Ok(true));

@@ -12,7 +12,7 @@ use crate::map::{MAP_LBA_START, MapBlock, Mapping};
 const GEOMETRY: Geometry = Geometry { k: 4, m: 2 };
 
 /// Settings for a pool so small that a big chunk would take it whole.
-pub(super) fn tight() -> Settings {
+pub(super) fn small_pool() -> Settings {
     Settings {
         log_budget_bytes: 8 * MIB,
         chunk_size_max: weft_proto::band::ChunkSize::Mib1,
@@ -24,7 +24,7 @@ pub(super) fn tight() -> Settings {
 #[ignore = ".ci/full slow"]
 fn a_pool_at_eighty_percent_takes_five_times_its_size_in_overwrites() {
     // 6 drives of 24 MiB, of which user bands may take 18 on each: 4 columns of data, less a row in 33 for headers.
-    let mut fixture = Fixture::with(6, 24, GEOMETRY, 256 * MIB, tight());
+    let mut fixture = Fixture::with(6, 24, GEOMETRY, 256 * MIB, small_pool());
     fixture.set_reserve(4);
     let usable_blocks = 18 * 256 * 4 * 32 / 33;
     let live = usable_blocks * 8 / 10;
@@ -67,7 +67,7 @@ fn an_idle_volume_does_not_compact_the_reserve_away() {
     // The log budget is never used up, so only compaction publishes roots.
     let settings = Settings {
         log_budget_bytes: 1024 * MIB,
-        ..tight()
+        ..small_pool()
     };
     let mut fixture = Fixture::with(6, 48, GEOMETRY, 256 * MIB, settings);
     fixture.set_reserve(4);
@@ -90,7 +90,7 @@ fn an_idle_volume_does_not_compact_the_reserve_away() {
 
 /// A volume that has filled its pool, and how many blocks were taken before one write was refused.
 fn full_pool() -> (Fixture, u64) {
-    let mut fixture = Fixture::with(6, 16, GEOMETRY, 256 * MIB, tight());
+    let mut fixture = Fixture::with(6, 16, GEOMETRY, 256 * MIB, small_pool());
     fixture.set_reserve(4);
     let mut lba = 0;
     let refused = loop {
@@ -176,7 +176,7 @@ fn a_full_pool_is_read_and_trimmed_though_no_band_takes_appends() {
 
 #[test]
 fn narrow_stripes_of_a_quiet_host_are_made_wide() {
-    let mut fixture = Fixture::with(6, 128, GEOMETRY, 64 * MIB, tight());
+    let mut fixture = Fixture::with(6, 128, GEOMETRY, 64 * MIB, small_pool());
     for lba in 0..3000 {
         fixture.write(lba, &[lba + 1]).unwrap();
     }
@@ -193,7 +193,7 @@ fn narrow_stripes_of_a_quiet_host_are_made_wide() {
 fn a_trim_that_comes_during_a_checkpoint_is_not_freed_with_its_band() {
     // The band that takes the TRIM's record is filled, dies and is sealed while a checkpoint is under way: the
     // checkpoint's map does not have the TRIM, so its root must keep the band.
-    let mut fixture = Fixture::with(6, 128, GEOMETRY, 256 * MIB, tight());
+    let mut fixture = Fixture::with(6, 128, GEOMETRY, 256 * MIB, small_pool());
     for start in (0..16_384).step_by(64) {
         let fills: Vec<u64> = (start..start + 64).map(|lba| lba + 1).collect();
         fixture.write(start, &fills).unwrap();
@@ -241,7 +241,7 @@ fn a_trim_that_comes_during_a_checkpoint_is_not_freed_with_its_band() {
 
 #[test]
 fn garbage_that_a_busy_volume_keeps_goes_once_it_is_quiet() {
-    let mut settings = tight();
+    let mut settings = small_pool();
     settings.map.runs_max = 1; // merged at every checkpoint, so that band counts are exact
     let mut fixture = Fixture::with(6, 128, GEOMETRY, 256 * MIB, settings);
     // Everything once and, all over, twice more: two thirds are dead in the end, some of every band.
@@ -284,8 +284,8 @@ fn is_given_up(fixture: &mut Fixture, kept: &Stats) {
 }
 
 #[test]
-fn a_tight_pool_makes_a_volume_give_up_garbage_that_it_would_keep() {
-    let mut settings = tight();
+fn a_pool_low_on_space_makes_a_volume_give_up_garbage_that_it_would_keep() {
+    let mut settings = small_pool();
     settings.map.runs_max = 1; // merged at every checkpoint, so that band counts are exact
     let mut fixture = Fixture::with(6, 128, GEOMETRY, 256 * MIB, settings);
     let write = |fixture: &mut Fixture, from: u64, version: u64| {
@@ -315,7 +315,7 @@ fn a_tight_pool_makes_a_volume_give_up_garbage_that_it_would_keep() {
 
 #[test]
 fn a_busy_volume_empties_only_its_cheap_bands_when_the_pool_runs_low() {
-    let mut settings = tight();
+    let mut settings = small_pool();
     settings.map.runs_max = 1;
     let mut fixture = Fixture::with(6, 128, GEOMETRY, 256 * MIB, settings);
     // Seven blocks in eight die in the first half of the bands, and one in three in the second.
@@ -350,7 +350,7 @@ fn a_busy_volume_empties_only_its_cheap_bands_when_the_pool_runs_low() {
 /// some, which waits for `closed_through`.
 #[test]
 fn a_checkpoint_does_not_wait_for_space_that_only_it_can_free() {
-    let mut fixture = Fixture::with(6, 64, GEOMETRY, 64 * MIB, tight());
+    let mut fixture = Fixture::with(6, 64, GEOMETRY, 64 * MIB, small_pool());
     fixture.write(0, &[1]).unwrap();
     fixture.set_reserve(64);
     let core = Rc::clone(&fixture.engine.0);
@@ -388,7 +388,7 @@ fn a_checkpoint_does_not_wait_for_space_that_only_it_can_free() {
 
 /// A mirrored volume in the last band that its pool has for hosts, and one of the two drives of that.
 fn last_band_of_a_mirror() -> (Fixture, DriveId) {
-    let mut fixture = Fixture::with(6, 64, Geometry { k: 1, m: 1 }, 64 * MIB, tight());
+    let mut fixture = Fixture::with(6, 64, Geometry { k: 1, m: 1 }, 64 * MIB, small_pool());
     fixture.write(0, &[1]).unwrap();
     fixture.set_reserve(64);
     let core = Rc::clone(&fixture.engine.0);
@@ -400,7 +400,7 @@ fn last_band_of_a_mirror() -> (Fixture, DriveId) {
 
 /// The same with a band that is still there, and has lost the drives that it needs.
 #[test]
-fn a_full_pools_checkpoint_does_not_wait_for_drives_that_are_away() {
+fn a_full_pools_checkpoint_does_not_wait_for_drives_that_are_offline() {
     let (mut fixture, lost) = last_band_of_a_mirror();
     let core = Rc::clone(&fixture.engine.0);
     let write = fixture.engine.write(Lba(7), &[block(12)], Durability::Cached);
@@ -424,7 +424,7 @@ fn a_full_pools_checkpoint_does_not_wait_for_drives_that_are_away() {
     fixture.check_all();
 }
 
-/// The drives may stay away, and TRIMs, which would bring space, wait behind the write.
+/// The drives may stay offline, and TRIMs, which would bring space, wait behind the write.
 #[test]
 fn a_full_pool_whose_last_band_has_lost_its_drives_tells_hosts_so_after_a_while() {
     let (fixture, lost) = last_band_of_a_mirror();
@@ -540,7 +540,7 @@ fn a_trims_record_goes_out_alone_when_the_blocks_of_its_stripe_have_died() {
 /// The search for space ends with the move, so nobody would ever tell the write that there is none.
 #[test]
 fn a_planned_move_does_not_wait_for_a_write_that_waits_for_space() {
-    let mut fixture = Fixture::with(6, 64, GEOMETRY, 64 * MIB, tight());
+    let mut fixture = Fixture::with(6, 64, GEOMETRY, 64 * MIB, small_pool());
     for version in 0..2 {
         for start in (0..4_096).step_by(64) {
             let fills: Vec<u64> = (start..start + 64)
@@ -585,7 +585,7 @@ fn a_planned_move_does_not_wait_for_a_write_that_waits_for_space() {
 #[test]
 fn a_volume_that_was_discarded_in_one_range_gives_back_all_its_bands() {
     let mirror = Geometry { k: 1, m: 1 };
-    let mut fixture = Fixture::with(3, 320, mirror, 512 * MIB, tight());
+    let mut fixture = Fixture::with(3, 320, mirror, 512 * MIB, small_pool());
     let blocks = 300 * 256;
     for start in (0..blocks).step_by(64) {
         let fills: Vec<u64> = (start..start + 64).map(|lba| lba + 1).collect();
@@ -611,7 +611,7 @@ fn a_volume_that_was_discarded_in_one_range_gives_back_all_its_bands() {
 /// Trimmed, and with no more to do: neither the log's budget nor a refusal ends what it holds for nothing.
 #[test]
 fn a_quiet_volume_gives_back_what_was_trimmed_and_then_rests() {
-    let mut fixture = Fixture::with(6, 128, GEOMETRY, 256 * MIB, tight());
+    let mut fixture = Fixture::with(6, 128, GEOMETRY, 256 * MIB, small_pool());
     for start in (0..16_384).step_by(64) {
         let fills: Vec<u64> = (start..start + 64).map(|lba| lba + 1).collect();
         fixture.write(start, &fills).unwrap();
@@ -649,7 +649,7 @@ fn a_quiet_volume_gives_back_what_was_trimmed_and_then_rests() {
 /// them have filled has no reference.
 #[test]
 fn a_band_is_not_freed_while_map_blocks_are_being_written_to_it() {
-    let fixture = Fixture::with(6, 64, GEOMETRY, 64 * MIB, tight());
+    let fixture = Fixture::with(6, 64, GEOMETRY, 64 * MIB, small_pool());
     let core = Rc::clone(&fixture.engine.0);
     let store = page_store::for_engine(&core);
     let lba = |index: u64| Lba(MAP_LBA_START.0 + index);

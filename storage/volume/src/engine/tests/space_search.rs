@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use weft_proto::band::BandPurpose;
 
-use super::space::tight;
+use super::space::small_pool;
 use super::*;
 use crate::engine::checkpoint;
 
@@ -33,7 +33,7 @@ fn request_search(fixture: &Fixture) {
 /// Returns a volume without garbage whose pool grants it no more bands, and the number of blocks written. Its last host
 /// band has room, so a TRIM does not wait for the end of a search.
 fn nearly_full_pool() -> (Fixture, u64) {
-    let mut fixture = Fixture::with(6, 16, Geometry { k: 4, m: 2 }, 256 * MIB, tight());
+    let mut fixture = Fixture::with(6, 16, Geometry { k: 4, m: 2 }, 256 * MIB, small_pool());
     fixture.set_reserve(4);
     let core = Rc::clone(&fixture.engine.0);
     let mut taken = 0;
@@ -84,7 +84,7 @@ fn a_trim_during_the_last_checkpoint_of_a_search_allows_another_search() {
 
 #[test]
 fn a_search_gets_exact_counts_although_a_background_merge_starts_first() {
-    let mut settings = tight();
+    let mut settings = small_pool();
     settings.log_budget_bytes = 1024 * MIB;
     settings.map.merge_fan_in = 2;
     let mut fixture = Fixture::with(6, 128, Geometry { k: 4, m: 2 }, 256 * MIB, settings);

@@ -555,7 +555,7 @@ fn a_merge_that_fails_is_abandoned_and_leaves_the_map_as_it_was() {
     run(check(&map, (0..COUNT).step_by(997)));
 }
 
-/// A whole map takes minutes to merge, and drives are away for seconds.
+/// A whole map takes minutes to merge, and drives are offline for seconds.
 #[test]
 fn a_merge_that_cannot_read_a_block_goes_on_with_it_later() {
     let reads_of_a_merge = |fails_after: Option<u64>| {

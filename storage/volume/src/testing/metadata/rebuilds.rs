@@ -140,7 +140,7 @@ impl Metadata {
         id: VolumeId,
         epoch: Epoch,
         replacement: Replacement,
-        settled: bool,
+        drained: bool,
     ) -> Result<Band, DirectoryError> {
         self.volume(id, epoch)?;
         let Replacement {
@@ -163,7 +163,7 @@ impl Metadata {
             .ok_or(changed)?;
         let (writer, ended) = self.writes_of(world, granted, column);
         let of_this_epoch = granted.band.epoch == epoch && !granted.replaced.contains_key(&column);
-        let may_be_written = !ended || of_this_epoch && !settled;
+        let may_be_written = !ended || of_this_epoch && !drained;
         let attempt = self.attempts.remove(attempt);
         if has_writes_in_flight(world, chunk, attempt.size) {
             world.violation(format!(
@@ -190,12 +190,12 @@ impl Metadata {
         id: VolumeId,
         epoch: Epoch,
         replacement: Replacement,
-        settled: bool,
+        drained: bool,
     ) -> Result<(), DirectoryError> {
         self.volume(id, epoch)?;
         if let Some(attempt) = self.attempt(replacement) {
             let attempt = self.attempts.remove(attempt);
-            self.free_chunk(world, replacement.chunk, attempt.size, attempt.writer, !settled);
+            self.free_chunk(world, replacement.chunk, attempt.size, attempt.writer, !drained);
         }
         Ok(())
     }
