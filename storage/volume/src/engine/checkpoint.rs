@@ -406,7 +406,6 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
     counters.checkpoints.add(1);
     counters.bands_freed.add(freed.len() as u64);
     if !freed.is_empty() {
-        core.space.allow_search();
         core.space.notify_freed();
         core.space_of(Tier::Fast).notify_freed();
     }
@@ -426,7 +425,6 @@ fn prune_layers(core: &Core) {
         state.merge_floor.set(NO_FLOOR);
         core.compaction.copies().note_join();
     }
-    core.space.allow_search();
 }
 
 /// Freezes the map and captures the rest of the root's contents at the same instant.

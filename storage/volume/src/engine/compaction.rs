@@ -1,6 +1,6 @@
 //! Compaction: turns dead blocks into free bands.
 //!
-//! [`policy`] decides when to empty bands, and [`shortage`] and [`search`] do while the pool is short of them. [`victims`]
+//! [`policy`] decides when to empty bands, and [`shortage`] does while the pool is short of them. [`victims`]
 //! chooses the bands, and [`pacing`] keeps the work in step with hosts. [`relocation`] lists their blocks, [`liveness`] looks
 //! them up, and [`copier`] moves the live ones, which [`copies`] guards against concurrent overwrites. [`on_request`]
 //! relocates for healing and scrub, and [`scans`] for hosts that read sequentially. [`destage`] empties a fast tier.
@@ -16,7 +16,6 @@ mod policy;
 mod references;
 mod relocation;
 mod scans;
-mod search;
 mod shortage;
 mod victims;
 
@@ -52,7 +51,7 @@ pub(crate) struct CompactionState {
     busy: Cell<bool>,
     /// Relocations on request that are running.
     requests: Cell<usize>,
-    /// The whole map is not merged again before this time, unless a search for space needs it.
+    /// The whole map is not merged again for hidden garbage before this time.
     next_whole_merge: Cell<Timestamp>,
     /// The bands that compaction has tried to empty. The compaction loop removes those that were freed.
     bands: RefCell<BTreeMap<BandId, Progress>>,

@@ -371,7 +371,6 @@ async fn free_shared_blocks(core: &Rc<Core>, shared: u64) -> Result<(), VolumeEr
         checkpoint::merge_whole_map(core, || !core.is_serving()).await?;
     }
     core.space.note_release(core.deps.env.now());
-    core.space.allow_search();
     core.compaction.wake();
     Ok(())
 }

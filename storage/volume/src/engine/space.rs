@@ -1,8 +1,7 @@
 //! What the engine knows of its pool's space, between the write path, checkpoints and compaction.
 //!
-//! A pool that sends a [`Pressure`] decides when writes fail, from the usage that [`accounting`] publishes
-//! (`docs/design/capacity.md`). In any other pool, writes fail after a search of this volume has freed nothing. A TRIM or
-//! a freed band allows a new search.
+//! The pool's [`Pressure`] decides when writes fail, from the usage that [`accounting`] publishes
+//! (`docs/design/capacity.md`). An agent always passes it on. Only tests and benchmarks serve hosts without it.
 
 pub(super) mod accounting;
 
@@ -31,11 +30,10 @@ const FAILURE_REMEMBERED: Duration = Duration::from_secs(5);
 /// Near the pool's limit, a background copy publishes its usage after so many bytes on the drives.
 const COPY_LOG_BYTES: u64 = 1 << 20;
 
-/// State of the search for space.
+/// What a pool has told the engine, and what the engine has asked of compaction.
 #[derive(Default)]
 pub(crate) struct Space {
     wanted: Cell<bool>,
-    exhausted: Cell<bool>,
     /// Number of visible TRIMs. `trims_counted` of them are in a run of the map, and so in its counts.
     trims: Cell<u64>,
     trims_counted: Cell<u64>,
@@ -64,7 +62,7 @@ impl Opening {
 
 impl Engine {
     /// Tells the engine what its pool asks of it. From the first call on its roots carry its usage, and the pool decides
-    /// when writes fail. That needs cluster level 7.
+    /// when writes fail.
     pub fn set_pressure(&self, pressure: Pressure) {
         let core = &self.0;
         if core.space.set_pressure(pressure, core.deps.env.now()) {
@@ -220,25 +218,13 @@ impl Space {
         self.wanted.get()
     }
 
-    /// Ends a search, which has `found` space or not.
-    pub(crate) fn end_search(&self, found: bool) {
+    /// Records that compaction has seen the [request](Self::request).
+    pub(crate) fn clear_request(&self) {
         self.wanted.set(false);
-        self.exhausted.set(!found && !self.has_uncounted_trims());
-    }
-
-    /// Allows a new search, after a TRIM, a grant or a freed band.
-    pub(crate) fn allow_search(&self) {
-        self.exhausted.set(false);
     }
 
     /// Records that a TRIM has become visible.
     pub(crate) fn count_trim(&self) {
         self.trims.set(self.trims.get() + 1);
-        self.allow_search();
-    }
-
-    /// Whether the last search found nothing, and nothing has changed since.
-    pub(crate) fn is_exhausted(&self) -> bool {
-        self.exhausted.get()
     }
 }

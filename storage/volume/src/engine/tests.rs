@@ -16,10 +16,10 @@ mod relocation;
 mod scrub;
 mod slow;
 mod space;
-mod space_search;
 mod tiers;
 mod trims;
 mod versions;
+mod whole_merge;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

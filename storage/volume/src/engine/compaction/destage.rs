@@ -95,7 +95,7 @@ impl Destager {
         let now = core.deps.env.now();
         let space = core.space_of(Tier::Fast);
         let is_urgent = space.is_short() || core.write.lacks_fast_space();
-        space.end_search(true);
+        space.clear_request();
         let is_asked = is_urgent
             || space.is_low()
             || space

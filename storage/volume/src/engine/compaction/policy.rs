@@ -15,7 +15,6 @@ use std::time::Duration;
 use super::pacing::{self, Pace};
 use super::relocation::{PART_ROWS, mark_emptied, relocate_band, relocate_bands};
 use super::scans;
-use super::search::find_space;
 use super::shortage::Collector;
 use super::victims::{choose_batch, gain, list_victims};
 use crate::band::BandState;
@@ -56,9 +55,8 @@ const IDLE_AFTER: Duration = Duration::from_secs(5);
 /// lost, or a merge in progress has blocks in it. Guessed.
 const BAND_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Minimum interval between merges of the whole map, when they only look for hidden garbage or serve a search that
-/// offline drives block. Guessed.
-pub(super) const WHOLE_MERGE_INTERVAL: Duration = Duration::from_secs(60);
+/// Minimum interval between merges of the whole map that look for hidden garbage. Guessed.
+const WHOLE_MERGE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Merge steps to spend on a band whose map blocks belong to a run that is still being written: tenths of a second.
 /// Guessed.
@@ -114,8 +112,6 @@ pub(crate) async fn compaction_loop(core: &Rc<Core>) {
             .retain(|id, _| core.band(*id).is_some());
         let result = if let Some(step) = collector.plan(core) {
             collector.run(core, step).await
-        } else if core.space.is_wanted() {
-            find_space(core).await
         } else if std::mem::take(&mut has_compacted) && must_free_emptied_bands(core) {
             checkpoint::run(core, Purpose::Ordinary).await.map(drop)
         } else {

@@ -61,11 +61,11 @@ pub(super) struct Collector {
 impl Collector {
     /// Returns the next step, if the pool needs bands and this volume can free some.
     pub(super) fn plan(&mut self, core: &Rc<Core>) -> Option<Step> {
-        let pressure = core.space.pressure()?;
+        let pressure = core.space.pressure().unwrap_or_default();
         let now = core.deps.env.now();
         let is_stalled = pressure.stall != Stall::None || core.write.host_wait(now) >= STALLED_AFTER;
         let is_wanted = core.space.is_wanted() || core.write.is_host_waiting_for_space();
-        core.space.end_search(true);
+        core.space.clear_request();
         let percent = if is_stalled {
             STALLED_PERCENT
         } else if pressure.is_short {

@@ -16,7 +16,7 @@ use crate::engine::{salvage, write};
 use crate::error::VolumeError;
 use crate::map::{Root, RootBandState};
 
-/// The pause after a refusal to take the bands, as below level 7.
+/// The pause after a refusal to take the bands.
 const RELEASE_RETRY: Duration = Duration::from_millis(500);
 
 /// Returns the bands of the recovered `epoch` that were scanned from their first row, and have none of its `stripes`.

@@ -247,7 +247,7 @@ fn a_planned_move_does_not_look_at_what_was_trimmed() {
     fixture.check(0, 64);
 }
 
-/// A search for space may merge the whole map, which takes long.
+/// Compaction may merge the whole map, which takes long.
 #[test]
 fn a_planned_move_does_not_wait_until_the_map_is_merged() {
     let mut fixture = fixture();

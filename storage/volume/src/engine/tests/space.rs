@@ -72,15 +72,19 @@ fn an_idle_volume_does_not_compact_the_reserve_away() {
     let mut fixture = Fixture::with(6, 48, GEOMETRY, 256 * MIB, settings);
     fixture.set_reserve(4);
     fixture.engine.set_low_on_space(true);
-    let live = 44 * 1024 * 3 / 4;
-    let scattered = Vec::from_iter((0..live / 2).map(|_| fixture.rng.below(live)));
+    // In a fuller pool the writes stall, and the collection for them leaves no garbage to the idle volume.
+    let live = 44 * 1024 * 7 / 10;
+    let scattered = Vec::from_iter((0..live * 2 / 5).map(|_| fixture.rng.below(live)));
     for (round, lbas) in (1..).zip(Vec::from_iter((0..live).chain(scattered)).chunks(128)) {
         let writes = BTreeMap::from_iter(lbas.iter().map(|lba| (*lba, round)));
         fixture.write_all(&Vec::from_iter(writes));
     }
-    let held = fixture.engine.stats().allocated_bytes;
+    let before = fixture.engine.stats();
     fixture.world.run_for(std::time::Duration::from_secs(60)).unwrap();
-    assert!(fixture.engine.stats().allocated_bytes < held);
+    let after = fixture.engine.stats();
+    assert!(after.allocated_bytes < before.allocated_bytes);
+    let reserve_blocks = 4 * 4 * 256;
+    assert!(after.compacted_blocks - before.compacted_blocks > 2 * reserve_blocks);
     for start in (0..2048).step_by(64) {
         fixture.write(start, &[7; 64]).unwrap();
     }
@@ -537,7 +541,7 @@ fn a_trims_record_goes_out_alone_when_the_blocks_of_its_stripe_have_died() {
     fixture.check_all();
 }
 
-/// The search for space ends with the move, so nobody would ever tell the write that there is none.
+/// Compaction ends with the move, so nobody would ever tell the write that there is none.
 #[test]
 fn a_planned_move_does_not_wait_for_a_write_that_waits_for_space() {
     let mut fixture = Fixture::with(6, 64, GEOMETRY, 64 * MIB, small_pool());

@@ -128,7 +128,7 @@ pub(super) fn next_band(core: &Rc<Core>, head: &Head) -> NextBand {
             continue;
         }
         drop(writer);
-        // If no band was requested when this one was opened, request one now, in time for a search for space.
+        // If no band was requested when this one was opened, request one now, in time for compaction to free one.
         let ahead = head.id.purpose().is_for_hosts() && rows_left <= band.rows / 2 && !band.is_zoned();
         if ahead
             && head.ready.borrow().is_empty()
@@ -153,7 +153,7 @@ fn wait_without_band(core: &Rc<Core>, head: &Head) -> NextBand {
 
 /// Decides whether work that no band can take waits or fails. `is_held_up` means that a band will take it later: the
 /// band has too many drives offline, which may return before the pool has space, or its stripes are being re-appended
-/// in another band. A failed search for space is not final then.
+/// in another band. An exhausted pool is not final then.
 fn wait_for_band(core: &Core, head: &Head, is_held_up: bool) -> NextBand {
     // A full fast tier fails no write.
     if head.id != HeadId::Host || head.tier == Tier::Fast || !head.no_space.get() {
@@ -169,31 +169,21 @@ pub(super) fn wait_for_space(core: &Core, is_held_up: bool) -> NextBand {
     let since = stream.starved_since.get().unwrap_or(now);
     stream.starved_since.set(Some(since));
     let waited = now.since(since);
-    let is_hopeless = match core.space.pressure() {
-        Some(pressure) => {
-            // A TRIM is the way out of a full pool, and may use the reserve.
-            let is_trim = matches!(stream.queue.borrow().front(), Some(Work::Zeroes(_)));
-            let is_exhausted =
-                pressure.stall == Stall::Exhausted && !core.space.may_open(now, Duration::ZERO);
-            let limit = if !is_trim && !is_exhausted {
-                core.settings.space_wait * PROGRESS_WAIT_FACTOR
-            } else if is_held_up {
-                core.settings.space_wait
-            } else {
-                OVERDUE_AFTER * 5
-            };
-            waited >= limit
-        }
-        None => {
-            // Compaction cannot run without a band for internal work.
-            let stuck = core.write.head(HeadId::Internal).no_space.get()
-                && core.write.head(HeadId::Internal).current.borrow().is_none();
-            // An error with a reason serves the host better than its own timeout.
-            waited >= core.settings.space_wait || !is_held_up && (stuck || core.space.is_exhausted())
-        }
+    let pressure = core.space.pressure();
+    // A TRIM is the way out of a full pool, and may use the reserve.
+    let is_trim = matches!(stream.queue.borrow().front(), Some(Work::Zeroes(_)));
+    let is_exhausted = pressure.is_some_and(|pressure| pressure.stall == Stall::Exhausted)
+        && !core.space.may_open(now, Duration::ZERO);
+    let may_get_band = !is_trim && !is_exhausted;
+    let limit = if may_get_band && pressure.is_some() {
+        core.settings.space_wait * PROGRESS_WAIT_FACTOR
+    } else if may_get_band || is_held_up {
+        core.settings.space_wait
+    } else {
+        OVERDUE_AFTER * 5
     };
-    // The search stops when the engine quiesces, so a planned move must not wait for it.
-    if is_hopeless || core.is_quiescing() {
+    // Compaction stops when the engine quiesces, so a planned move must not wait for it.
+    if waited >= limit || core.is_quiescing() {
         return NextBand::Full;
     }
     divert_reappends(core, stream);
@@ -382,7 +372,6 @@ pub(super) async fn obtain_bands(
     head.no_space.set(false);
     head.refused_since.set(None);
     core.write.stream_of(head).starved_since.set(None);
-    core.space.allow_search();
     if core.space.admission().is_closed() {
         // The pool may have counted the bands as new data.
         core.compaction.wake();
@@ -431,11 +420,8 @@ async fn run_band_request(core: &Rc<Core>, head: &Head) {
                     head.no_space.set(true);
                     head.refused_since
                         .update(|since| since.or(Some(core.deps.env.now())));
-                    // Skip the search if the last one failed and nothing was trimmed, granted or freed since.
-                    if !core.space.is_exhausted() || core.space.pressure().is_some() {
-                        space.request();
-                        core.compaction.wake();
-                    }
+                    space.request();
+                    core.compaction.wake();
                 }
                 // Let waiting work see the refusal, then retry: space may come back.
                 core.changed.notify();
