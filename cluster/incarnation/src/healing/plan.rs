@@ -350,10 +350,7 @@ impl Planner<'_> {
         // Copies take the pool's internal reserve until a checkpoint has freed their source.
         let grows = u32::from(geometry.n()) * u32::from(band.geometry.k)
             > u32::from(band.geometry.n()) * u32::from(geometry.k);
-        let pressure = self.situation.map.pressure(pool);
-        let lacks_room = pressure.map_or(pool.tight, |pressure| {
-            pressure.is_short || pressure.admission.refuses_copies()
-        });
+        let lacks_room = pool.pressure.is_short || pool.pressure.admission.refuses_copies();
         // The pool has already admitted the data of a displaced band, so such a band waits only for free bands.
         let must_wait = if is_displaced {
             pool.pressure.is_short

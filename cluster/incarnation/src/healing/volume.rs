@@ -240,7 +240,7 @@ impl VolumeHealer {
         let empty = empty.map(|usage| &*usage.band);
         redundancy.fenceable = view.placed.assess_volume(missing, geometry, empty).intact;
 
-        let is_wide = (!pool.tight || map.pressure(pool).is_some()) && view.has_full_width(geometry);
+        let is_wide = view.has_full_width(geometry);
         let mut delay = Duration::from_secs(map.policy.rebuild_delay_seconds);
         if !pool.pressure.is_none() {
             delay = delay.min(WIDEN_DELAY_IN_NEED);
