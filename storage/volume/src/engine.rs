@@ -249,7 +249,7 @@ impl Engine {
     /// freed or rebuilt meanwhile; [`VolumeError::ReplacementNotWritten`]; [`VolumeError::UnknownStripeVersion`];
     /// [`VolumeError::Directory`] if no drive can take the chunk.
     pub fn rebuild(&self, band: BandId, column: u8) -> LocalBoxFuture<'_, Result<Rebuilt, VolumeError>> {
-        rebuild::rebuild_column(&self.0, band, column).boxed_local()
+        rebuild::rebuild_column(&self.0, band, column, None).boxed_local()
     }
 
     /// Returns the bands that take no more appends, and so can be rebuilt.

@@ -335,7 +335,7 @@ impl Served {
         {
             let is_wanted = || request() == Some(closes_gap);
             let pace = closes_gap.then_some(&budget as &dyn Pace);
-            match self.engine.flatten_paced(&is_wanted, pace).await {
+            match self.engine.flatten_while(&is_wanted, pace).await {
                 Ok(true) => return true,
                 Ok(false) => continue,
                 Err(error) if logged.as_ref() != Some(&error) && self.engine.is_serving() => {

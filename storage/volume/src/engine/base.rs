@@ -175,21 +175,14 @@ impl Engine {
     /// # Errors
     /// The base does not respond or has lost a block, the pool is full, or the engine has stopped.
     pub fn flatten(&self) -> LocalBoxFuture<'_, Result<(), VolumeError>> {
-        self.flatten_while(&|| true)
+        self.flatten_while(&|| true, None)
             .map(|result| result.map(drop))
             .boxed_local()
     }
 
-    /// Does [`Self::flatten`] while `is_wanted` holds. Returns whether it has finished.
+    /// Does [`Self::flatten`] while `is_wanted` holds, and with a `pace` copies only as fast as that admits. Returns whether
+    /// it has finished.
     pub fn flatten_while<'a>(
-        &'a self,
-        is_wanted: &'a dyn Fn() -> bool,
-    ) -> LocalBoxFuture<'a, Result<bool, VolumeError>> {
-        self.flatten_paced(is_wanted, None)
-    }
-
-    /// Does [`Self::flatten_while`], and with a `pace` copies only as fast as that admits.
-    pub fn flatten_paced<'a>(
         &'a self,
         is_wanted: &'a dyn Fn() -> bool,
         pace: Option<&'a dyn Pace>,

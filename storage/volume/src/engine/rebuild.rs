@@ -119,11 +119,7 @@ impl Drop for BandLock {
 }
 
 /// Runs one attempt of [`super::Engine::rebuild`].
-pub(crate) async fn rebuild_column(core: &Rc<Core>, id: BandId, column: u8) -> Result<Rebuilt, VolumeError> {
-    rebuild_column_paced(core, id, column, None).await
-}
-
-async fn rebuild_column_paced(
+pub(crate) async fn rebuild_column(
     core: &Rc<Core>,
     id: BandId,
     column: u8,

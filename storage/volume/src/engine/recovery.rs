@@ -73,7 +73,7 @@ impl RecoveryState {
 /// Loads the root and the map, recovers the previous epoch if `grant` asks for it, and commits the new one.
 async fn open(core: &Rc<Core>, grant: EpochGrant) -> Result<(), VolumeError> {
     for band in &grant.bands {
-        core.add_band(band.clone(), Phase::Sealed);
+        core.add_band(None, band.clone(), Phase::Sealed);
     }
     salvage::start(core);
     let root = match grant.root {

@@ -235,13 +235,8 @@ impl Core {
         self.bands.borrow().get(&id).cloned()
     }
 
-    /// Adds a band of this or an earlier epoch to the band table.
-    pub(crate) fn add_band(&self, band: Band, phase: Phase) -> Rc<BandState> {
-        self.add_band_in(None, band, phase)
-    }
-
-    /// Does [`Self::add_band`] for a band that may be known to be in `tier`.
-    pub(crate) fn add_band_in(&self, tier: Option<Tier>, band: Band, phase: Phase) -> Rc<BandState> {
+    /// Adds a band of this or an earlier epoch to the band table. `tier` is its tier, if that is known.
+    pub(crate) fn add_band(&self, tier: Option<Tier>, band: Band, phase: Phase) -> Rc<BandState> {
         let order = self.bands_opened.get() + 1;
         self.bands_opened.set(order);
         let state = BandState::new(band, phase, order);

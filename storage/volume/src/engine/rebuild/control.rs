@@ -8,7 +8,7 @@ use futures_util::future::LocalBoxFuture;
 use weft_proto::band::ChunkAddress;
 use weft_proto::id::{BandId, DriveId};
 
-use super::{Rebuilt, end_stray_attempts, late_writes, rebuild_column_paced};
+use super::{Rebuilt, end_stray_attempts, late_writes, rebuild_column};
 use crate::band::{BandState, Phase};
 use crate::engine::{Engine, compaction, write};
 use crate::error::VolumeError;
@@ -62,7 +62,7 @@ impl Engine {
         column: u8,
         pace: Rc<dyn Pace>,
     ) -> LocalBoxFuture<'_, Result<Rebuilt, VolumeError>> {
-        rebuild_column_paced(&self.0, band, column, Some(pace)).boxed_local()
+        rebuild_column(&self.0, band, column, Some(pace)).boxed_local()
     }
 
     /// Moves the live blocks of a sealed band into bands of the volume's present geometry. The next checkpoint frees

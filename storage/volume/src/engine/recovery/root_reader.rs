@@ -49,7 +49,7 @@ impl RootReader {
         };
         let core = Core::new(seams, settings, identity, &grant);
         for band in bands {
-            core.add_band(band, Phase::Sealed);
+            core.add_band(None, band, Phase::Sealed);
         }
         Some(Self(core))
     }

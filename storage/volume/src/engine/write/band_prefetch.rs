@@ -367,7 +367,7 @@ pub(super) async fn obtain_bands(
         head.granted.set(head.granted.get() + 1);
         head.ready
             .borrow_mut()
-            .push_back(core.add_band_in(Some(head.tier), band, Phase::Granted));
+            .push_back(core.add_band(Some(head.tier), band, Phase::Granted));
     }
     head.no_space.set(false);
     head.refused_since.set(None);
