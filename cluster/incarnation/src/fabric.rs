@@ -569,7 +569,7 @@ impl Fabric {
     /// The proof covers the writes that completed with an unknown outcome before this call. `false` means "not proven yet",
     /// and the caller may ask again. Returns within [`FENCE_TIMEOUT`].
     ///
-    /// Valid only from the cluster level on at which every agent's target ends a host's former associations
+    /// It holds because every agent's target ends a host's former associations
     /// (`docs/design/fencing.md`, "Writes in doubt").
     pub async fn unknown_writes_ended(&self, drive: DriveId) -> bool {
         let Some(entry) = self.entry(drive) else {

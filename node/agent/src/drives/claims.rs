@@ -56,7 +56,7 @@ pub(super) fn describe_home(map: &ClusterMap, drive: &Drive) -> String {
 /// Checks that `drive` may leave its home.
 ///
 /// # Errors
-/// [`ServedElsewhere`], or the drive is external, or the cluster's level is too low.
+/// [`ServedElsewhere`], or the drive is external.
 pub(super) fn expect_movable(map: &ClusterMap, drive: &Drive) -> anyhow::Result<()> {
     let (name, home) = (&drive.name, describe_home(map, drive));
     ensure!(

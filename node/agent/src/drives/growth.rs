@@ -26,7 +26,7 @@ pub(super) enum Growable<'a> {
 /// Extends drive `id` if its device has grown.
 ///
 /// # Errors
-/// The new space holds data and `overwrite` does not force it, the cluster's level is too low, or I/O fails.
+/// The new space holds data and `overwrite` does not force it, or I/O fails.
 pub(super) async fn grow(
     records: &DriveRecords,
     id: DriveId,

@@ -179,7 +179,7 @@ pub(crate) fn count_log_bytes(core: &Core, bytes: u64) {
     }
 }
 
-/// Scan sets come with the cluster level at which pools state their pressure.
+/// An engine keeps scan sets if it is told its pool's pressure, as it always is in an agent.
 fn has_scan_sets(core: &Core) -> bool {
     core.space.pressure().is_some()
 }
