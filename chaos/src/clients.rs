@@ -467,8 +467,8 @@ impl Client {
         }
     }
 
-    /// Does to the mirror file what the completion says was done to the volume; what is read back when nobody writes any more
-    /// is compared with it.
+    /// Does to the mirror file what the completion says was done to the volume; what is read back when nobody writes
+    /// any more is compared with it.
     fn mirror(&self, action: Action, start: u32, count: u32, outcome: Outcome, data: &Bytes) {
         let (mirror, volume) = (&self.watch.mirror, self.volume);
         for index in 0..count {

@@ -1,10 +1,10 @@
 //! A drive of another machine, for whoever decides about redundancy itself.
 //!
-//! Connected or not, it completes commands at once: without a connection every operation is Not Ready, and nothing waits for a
-//! dead drive. The connection is made again for ever, with back-off. A reconnect never registers: a registration that
-//! is missing says that this incarnation was fenced (`docs/design/overview.md`, "Registration"). Nor does it compare
-//! identifiers: a namespace may have another one after its target has started again, and what a drive is known by is
-//! its label.
+//! Connected or not, it completes commands at once: without a connection every operation is Not Ready, and nothing
+//! waits for a dead drive. The connection is made again for ever, with back-off. A reconnect never registers: a
+//! registration that is missing says that this incarnation was fenced (`docs/design/overview.md`, "Registration"). Nor
+//! does it compare identifiers: a namespace may have another one after its target has started again, and what a drive
+//! is known by is its label.
 //!
 //! The one exception is an association that its [`Link`](crate::dial::Link) has superseded: operations wait while it is
 //! replaced, which takes one attempt to connect at most.
@@ -146,8 +146,8 @@ impl RemoteDrive {
         confirmed.await == Ok(true)
     }
 
-    /// Asks the controller and waits no longer than `deadline`. The command stays in flight: giving up on the completion
-    /// is no reason to end the association.
+    /// Asks the controller and waits no longer than `deadline`. The command stays in flight: giving up on the
+    /// completion is no reason to end the association.
     async fn within<T>(
         &self,
         deadline: Duration,

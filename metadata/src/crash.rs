@@ -3,8 +3,8 @@
 //! A script of everything that openraft asks of its storage runs once over real files, with a journal of every call
 //! that changes one. Then, for each prefix of the journal, the files are made again as a crash there may leave them:
 //! all of what was not synced, none of it, and subsets of it by seed. Log and state machine are opened on them, as
-//! openraft does at a start, and compared with the model: what was acknowledged is there, of what was under way all or a
-//! beginning, nothing else; and the log goes on.
+//! openraft does at a start, and compared with the model: what was acknowledged is there, of what was under way all or
+//! a beginning, nothing else; and the log goes on.
 //!
 //! sled is not modelled: what it has counts only until the machine starts again, so every start here finds it empty.
 

@@ -214,9 +214,9 @@ impl<'a> Batch<'a> {
         Some(chosen)
     }
 
-    /// `count` drives, one after the other on the node or external target that has fewest shards of the band yet, and there and
-    /// among equals on the drive with most free space: (group, slot). The band then survives as many nodes as it
-    /// can, which is what a cluster with few of them needs most.
+    /// `count` drives, one after the other on the node or external target that has fewest shards of the band yet, and
+    /// there and among equals on the drive with most free space: (group, slot). The band then survives as many nodes as
+    /// it can, which is what a cluster with few of them needs most.
     fn evenly(&self, count: usize, mut on_home: BTreeMap<&'a Home, u32>) -> Option<Vec<(usize, usize)>> {
         let mut chosen: Vec<(usize, usize)> = Vec::with_capacity(count);
         for _ in 0..count {

@@ -40,8 +40,8 @@ pub const CAPSULE_BYTES_MAX: u32 = 136 << 10;
 pub const ADMIN_CAPSULE_BYTES_MAX: u32 = 8192;
 
 /// Most data of one H2CData, as hosts are told (MAXH2CDATA). A guess: long enough that headers cost nothing, short
-/// enough that a connection's receive buffer stays small. Linux before 5.17 does not look at it and replies to an R2T with
-/// one H2CData, so as much as an R2T asks for is accepted.
+/// enough that a connection's receive buffer stays small. Linux before 5.17 does not look at it and replies to an R2T
+/// with one H2CData, so as much as an R2T asks for is accepted.
 pub const H2C_DATA_BYTES_MAX: u32 = 128 << 10;
 
 /// Most data that R2Ts ask for at any time on one connection, with what commands in execution hold of it; further writes

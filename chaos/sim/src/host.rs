@@ -288,7 +288,8 @@ impl Host {
         true
     }
 
-    /// Reads every block of a volume through `node`, again and again until each read is completed or `limit` has passed.
+    /// Reads every block of a volume through `node`, again and again until each read is completed or `limit` has
+    /// passed.
     pub(super) async fn read_all(self: Rc<Self>, volume: u16, node: NodeId, limit: Duration) -> bool {
         let deadline = self.process.now().after(limit);
         let blocks = self.cluster.plan.total_blocks();

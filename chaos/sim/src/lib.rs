@@ -15,8 +15,9 @@
 //! # What is simulated
 //!
 //! - Raft: `raft` provides Raft's guarantees without its messages;
-//! - the agent around the product code: `agent`, `client`, `transport`, `association` and `route` model an agent's start, its
-//!   session and the path of a host's command, in the same order and with the same timing as `node/agent/src`;
+//! - the agent around the product code: `agent`, `client`, `transport`, `association` and `route` model an agent's
+//!   start, its session and the path of a host's command, in the same order and with the same timing as
+//!   `node/agent/src`;
 //! - drives, the network, clocks and hosts: `drive`, `network`, `connection`, `process`, `host` and `multipath`, built on
 //!   [`weft_volume::testing`].
 //!

@@ -158,8 +158,8 @@ fn recover(cluster: &Rc<Cluster>, lost: &ClusterState, backup: &ClusterState) ->
     recover_with(cluster, lost, catalog, missing)
 }
 
-/// Loses the metadata and one drive while the server `stale` is offline. That server is back for the recovery, and another
-/// one starts late. `before` is the map at the start of the outage.
+/// Loses the metadata and one drive while the server `stale` is offline. That server is back for the recovery, and
+/// another one starts late. `before` is the map at the start of the outage.
 pub(super) fn lose_metadata_in_outage(
     cluster: &Rc<Cluster>,
     stale: NodeId,

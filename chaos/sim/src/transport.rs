@@ -48,7 +48,8 @@ impl DriveTransport for OwnDrive {
 pub(super) struct OtherDrive(pub(super) Rc<RemoteDrive>);
 
 impl OtherDrive {
-    /// Has `command` done where the drive is, after a reconnect if one is needed. The completion says whether it is reached.
+    /// Has `command` done where the drive is, after a reconnect if one is needed. The completion says whether it is
+    /// reached.
     fn there<T: 'static>(&self, command: impl FnOnce(LocalTransport) -> Fenced<T> + 'static) -> Fenced<T> {
         let drive = Rc::clone(&self.0);
         let (giver, completion) = lossy_channel();

@@ -120,7 +120,8 @@ struct Entry {
     is_admitted: Cell<bool>,
     /// The [`DriveTransport::connection_number`] for which `standing` holds.
     connection: Cell<Option<u64>>,
-    /// This incarnation has reached the drive through another `DriveTransport` before, and may have been fenced on the drive since.
+    /// This incarnation has reached the drive through another `DriveTransport` before, and may have been fenced on the
+    /// drive since.
     is_known: bool,
     /// The victims whose fence ended with Command Interrupted: the target timed out waiting for their commands.
     interrupted: RefCell<BTreeSet<ReservationKey>>,

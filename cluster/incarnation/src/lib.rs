@@ -23,8 +23,8 @@
 //! It reads no clock and spawns on no runtime of its own: time and tasks come from [`weft_volume::seams::Env`], so that
 //! the agent runs it over tokio and the simulator over simulated time, unchanged. What is woken is woken in order.
 //!
-//! It does not speak NVMe or gRPC: how a drive is reached is [`transport::DriveTransport`], how the metadata service is asked
-//! [`metadata::Metadata`]. What becomes of volumes is told to an [`ownership::Observer`].
+//! It does not speak NVMe or gRPC: how a drive is reached is [`transport::DriveTransport`], how the metadata service is
+//! asked [`metadata::Metadata`]. What becomes of volumes is told to an [`ownership::Observer`].
 //!
 //! [`healing`] rebuilds, drains and rebalances the bands of the volumes that it owns, and [`scrub`] verifies them.
 //!

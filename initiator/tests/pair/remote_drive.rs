@@ -1,4 +1,5 @@
-//! A drive of another node: it completes commands at once while it is offline, comes back by itself, and is reserved by keys.
+//! A drive of another node: it completes commands at once while it is offline, comes back by itself, and is reserved by
+//! keys.
 
 use std::cell::Cell;
 use std::rc::Rc;

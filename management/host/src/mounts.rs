@@ -56,8 +56,8 @@ pub fn is_mount_point(path: &Path) -> anyhow::Result<bool> {
     }
 }
 
-/// Sets whether the directory below a mount is immutable, so that not even root writes into it while the volume is offline. Does
-/// nothing while something is mounted there.
+/// Sets whether the directory below a mount is immutable, so that not even root writes into it while the volume is
+/// offline. Does nothing while something is mounted there.
 ///
 /// # Errors
 /// The directory is missing, or its file system has no such attribute.

@@ -141,8 +141,8 @@ pub(crate) fn volume_with(agents: &Agents, name: &str, size: &str, ec: &str) -> 
     attached["subnqn"].as_str().unwrap().parse().unwrap()
 }
 
-/// Runs an idempotent command and returns its JSON. Agents that are short of CPU may respond later than `weft` waits, so
-/// the command is repeated while no leader is reachable.
+/// Runs an idempotent command and returns its JSON. Agents that are short of CPU may respond later than `weft` waits,
+/// so the command is repeated while no leader is reachable.
 fn run_setup(agents: &Agents, arguments: &[&str]) -> serde_json::Value {
     const UNREACHABLE: i32 = 5;
     let started = std::time::Instant::now();

@@ -4,8 +4,9 @@
 //! instruction before it. Whoever handles many commands in a row says so with a [`Batch`], and the layers below ask
 //! [`recent`].
 //!
-//! That is for latencies and for how long somebody is waited for. What must not happen after a certain time (a completion
-//! after a lease, a write after its host gave it up) asks the clock itself: a process may be stopped inside a batch.
+//! That is for latencies and for how long somebody is waited for. What must not happen after a certain time (a
+//! completion after a lease, a write after its host gave it up) asks the clock itself: a process may be stopped inside
+//! a batch.
 
 use std::cell::Cell;
 use std::marker::PhantomData;

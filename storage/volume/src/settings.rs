@@ -140,8 +140,8 @@ pub struct GarbageMax {
 const BUSY_BANDS_MAX: usize = 1 << 16;
 
 impl GarbageMax {
-    /// Returns the share that applies to a volume with `bands` sealed bands. `is_low_on_space` means that the pool is low on space, and
-    /// `quiet` that hosts have filled no band for a while.
+    /// Returns the share that applies to a volume with `bands` sealed bands. `quiet` means that hosts have filled no
+    /// band for a while.
     pub(crate) fn now(self, is_low_on_space: bool, quiet: bool, bands: usize) -> f64 {
         match (is_low_on_space, quiet) {
             (false, false) if bands <= BUSY_BANDS_MAX => self.busy,

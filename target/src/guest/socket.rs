@@ -64,8 +64,9 @@ impl Socket {
         self.bytes.is_empty() && self.replies.waiting() == 0
     }
 
-    /// Begins an iteration. What a guest that is gone had asked for may have been asked for again by its successor, elsewhere,
-    /// and already be overwritten there. So nothing is taken from its queues any more, whatever the socket still holds.
+    /// Begins an iteration. What a guest that is gone had asked for may have been asked for again by its successor,
+    /// elsewhere, and already be overwritten there. So nothing is taken from its queues any more, whatever the socket
+    /// still holds.
     pub(crate) fn check_client(&mut self, now: Instant) -> Result<(), Closed> {
         if now - std::mem::replace(&mut self.last_iteration, now) > PAUSE {
             let mut files = [PollFd::new(&self.stream, PollFlags::RDHUP)];

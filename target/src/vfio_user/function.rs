@@ -3,9 +3,9 @@
 //! Whoever owns the connection calls [`Function::poll`] until it has nothing more to do. Nothing here waits and nothing
 //! knows the socket.
 //!
-//! A reset ends a life. Commands of a former life stay in execution until the device has done them, their completions are
-//! dropped, and the controller gets ready again only when none is left: otherwise an old write could land on top of a
-//! new one. The same goes for what a former connection to a drive left behind; a volume orders its commands itself.
+//! A reset ends a life. Commands of a former life stay in execution until the device has done them, their completions
+//! are dropped, and the controller gets ready again only when none is left: otherwise an old write could land on top of
+//! a new one. The same goes for what a former connection to a drive left behind; a volume orders its commands itself.
 
 mod image;
 

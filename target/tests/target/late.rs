@@ -30,8 +30,8 @@ async fn send_write(host: &mut Host) {
     host.io.command(write, &[7; 4096]).await;
 }
 
-/// The same with a Keep Alive on the other queue: that one lies there says nothing, its host has waited for the completion
-/// in vain.
+/// The same with a Keep Alive on the other queue: that one lies there says nothing, its host has waited for the
+/// completion in vain.
 async fn send_keep_alive_and_write(host: &mut Host) {
     host.admin.command(sqe(0x18, 1, 0, &[]), &[]).await;
     send_write(host).await;

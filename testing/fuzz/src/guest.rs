@@ -39,8 +39,8 @@ const ADMIN_SQ: u64 = PAGE;
 const ADMIN_CQ: u64 = 2 * PAGE;
 const ADMIN_ENTRIES: u32 = 32;
 
-/// Iterations in a row after which a guest has built something that goes on for ever: completions that ring doorbells. A
-/// server gives others their turn in between.
+/// Iterations in a row after which a guest has built something that goes on for ever: completions that ring doorbells.
+/// A server gives others their turn in between.
 const ITERATIONS_MAX: u32 = 200;
 
 /// Commands of vfio-user.

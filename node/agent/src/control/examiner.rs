@@ -122,8 +122,8 @@ impl Examiner {
     }
 }
 
-/// Replies to probes on the data addresses of an agent that is in no cluster. Shut the tasks down before the data plane takes the
-/// addresses.
+/// Replies to probes on the data addresses of an agent that is in no cluster. Shut the tasks down before the data plane
+/// takes the addresses.
 pub(super) fn reply_to_probes(config: &Config, nvme: &TcpListener) -> JoinSet<()> {
     let own = config.fabric.listen.iter().map(TcpListener::bind);
     let mut tasks = JoinSet::new();

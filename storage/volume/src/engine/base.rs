@@ -180,8 +180,8 @@ impl Engine {
             .boxed_local()
     }
 
-    /// Does [`Self::flatten`] while `is_wanted` holds, and with a `pace` copies only as fast as that admits. Returns whether
-    /// it has finished.
+    /// Does [`Self::flatten`] while `is_wanted` holds, and with a `pace` copies only as fast as that admits. Returns
+    /// whether it has finished.
     pub fn flatten_while<'a>(
         &'a self,
         is_wanted: &'a dyn Fn() -> bool,

@@ -1,4 +1,5 @@
-//! The way to the metadata service: calls that are committed at one point of virtual time and replied to at a later one.
+//! The way to the metadata service: calls that are committed at one point of virtual time and replied to at a later
+//! one.
 //!
 //! A call can return [`DirectoryError::Unavailable`] before or after it was committed, and a crashed caller's call
 //! can still be committed later.
