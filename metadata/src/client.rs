@@ -33,16 +33,16 @@ use tokio::time::Instant;
 use tonic::Code;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
+use weft_health::ClusterHealth;
 use weft_proto::band::{Band, EpochGrant, Replacement};
 use weft_proto::grpc::metadata as grpc;
 use weft_proto::grpc::metadata::metadata_client::MetadataClient as GrpcClient;
 use weft_proto::id::{ClusterId, IncarnationId, MapVersion, VolumeId};
 use weft_security::{Denial, Identity};
+use weft_state::command::BandRequest;
 use weft_state::command::ReplacementRequest;
 use weft_state::events::Event;
 use weft_state::healing::QuarantinedChunk;
-use weft_state::health::ClusterHealth;
-use weft_state::propose::BandRequest;
 use weft_state::{BandPage, ClusterMap, Command, Level, Refusal, Reply, Scope};
 
 use self::peers::Peers;

@@ -49,6 +49,7 @@ use tokio::task::JoinHandle;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::server::TcpIncoming;
+use weft_health::ClusterHealth;
 use weft_proto::grpc::metadata::admission_server::AdmissionServer;
 use weft_proto::grpc::metadata::metadata_server::MetadataServer;
 use weft_proto::grpc::metadata::raft_server::RaftServer;
@@ -56,7 +57,6 @@ use weft_proto::grpc::metadata::security_server::SecurityServer;
 use weft_proto::id::{ClusterId, NodeId};
 use weft_security::Identity;
 use weft_state::command::NewNode;
-use weft_state::health::ClusterHealth;
 use weft_state::map::{Cluster, node_of};
 use weft_state::{ClusterMap, ClusterState, Command, Level, Refusal, Reply};
 

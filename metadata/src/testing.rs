@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures_util::stream::Empty;
 use tokio::runtime::{Builder, Runtime};
 use tonic::{Request, Response, Status as GrpcStatus, Streaming};
+use weft_health::{ClusterHealth, RaftView, assess};
 use weft_proto::grpc::metadata as grpc;
 use weft_proto::grpc::metadata::metadata_server::{Metadata, MetadataServer};
-use weft_state::health::{ClusterHealth, RaftView, assess};
 use weft_state::report::Reports;
 use weft_state::{ClusterState, Reply};
 

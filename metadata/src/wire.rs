@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use weft_health::ClusterHealth;
 use weft_proto::band::{Band, EpochGrant};
 use weft_proto::id::{DriveId, IncarnationId, MapVersion, NodeId, PoolId, VolumeId};
+use weft_state::command::BandRequest;
 use weft_state::command::{NewNode, Refusal, ReplacementRequest};
 use weft_state::events::Event;
 use weft_state::healing::QuarantinedChunk;
-use weft_state::health::ClusterHealth;
-use weft_state::propose::BandRequest;
 use weft_state::reserve::PoolSpace;
 use weft_state::security::{Grant, PublicKey, TrustList};
 use weft_state::{BandPage, ClusterMap, ClusterState, Command, Scope};

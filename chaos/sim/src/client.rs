@@ -12,9 +12,9 @@ use futures_util::FutureExt as _;
 use weft_incarnation::metadata::{ClusterLoad, Metadata, MetadataError, ReplyFuture};
 use weft_proto::band::{Band, EpochGrant, Replacement};
 use weft_proto::id::{IncarnationId, MapVersion, NodeId, VolumeId};
+use weft_state::command::BandRequest;
 use weft_state::command::{Refusal, ReplacementRequest, Reply};
 use weft_state::healing::QuarantinedChunk;
-use weft_state::propose::BandRequest;
 use weft_state::report::AgentReport;
 use weft_state::{ClusterMap, Command};
 

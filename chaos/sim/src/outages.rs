@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use weft_health::{ClusterHealth, RaftView};
 use weft_proto::band::Geometry;
 use weft_proto::id::{NodeId, VolumeId};
 use weft_state::Command;
-use weft_state::health::{self, ClusterHealth, RaftView};
 use weft_state::redundancy::Failures;
 use weft_volume::testing::drive::Health;
 
@@ -71,7 +71,7 @@ impl Outages<'_> {
         let tiers = self.cluster.plan.tiers.as_ref();
         self.cluster.raft.inspect(|state| {
             if tiers.is_none_or(|tiers| tiers.has_two_drives) {
-                return health::assess(state, &reports, &raft, 0);
+                return weft_health::assess(state, &reports, &raft, 0);
             }
             // Health does not promise what takes a bypass of the fast pool. The run demands that too.
             let mut bypassed = state.clone();
@@ -81,7 +81,7 @@ impl Outages<'_> {
             for volume in bypassed.map.volumes.values_mut() {
                 volume.tiers.fast = None;
             }
-            health::assess(&bypassed, &reports, &raft, 0)
+            weft_health::assess(&bypassed, &reports, &raft, 0)
         })
     }
 

@@ -7,13 +7,13 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use tokio::runtime::Runtime;
 use weft_client::{Client, view};
+use weft_health::ClusterHealth;
 use weft_metadata::{MetadataClient, Status};
 use weft_proto::id::DriveId;
 use weft_proto::units::MIB;
 use weft_security::Identity;
 use weft_state::ClusterMap;
 use weft_state::capacity::PoolCapacity;
-use weft_state::health::ClusterHealth;
 
 /// A connection to one cluster. It learns the addresses of all nodes from each map.
 pub(super) struct Observer {

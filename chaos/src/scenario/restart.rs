@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use weft_state::leader::drives::DECISION_INTERVAL;
+use weft_leader::drives::DECISION_INTERVAL;
 
 use super::cluster::{Cluster, M, NODES};
 use super::figures::{Figure, Round};

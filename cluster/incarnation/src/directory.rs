@@ -11,8 +11,8 @@ use weft_proto::band::{Band, BandPurpose, ChunkSize, Replacement, RootUpdate, Ti
 use weft_proto::id::{BandId, DriveId, Epoch, StripeNumber, VolumeId};
 use weft_state::Command;
 use weft_state::admission::SpaceCommand;
+use weft_state::command::BandRequest;
 use weft_state::command::{DriveCommand, Refusal, ReplacementRequest, Reply};
-use weft_state::propose::BandRequest;
 use weft_volume::seams::{Directory, DirectoryError, Env, Timestamp};
 
 use crate::batching::Batcher;

@@ -5,9 +5,9 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 use weft_proto::band::{Band, EpochGrant, Replacement};
 use weft_proto::id::{IncarnationId, VolumeId};
+use weft_state::command::BandRequest;
 use weft_state::command::ReplacementRequest;
 use weft_state::healing::{Fills, QuarantinedChunk};
-use weft_state::propose::BandRequest;
 use weft_state::{Command, Refusal, Reply};
 use weft_volume::seams::Env;
 

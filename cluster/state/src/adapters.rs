@@ -2,29 +2,19 @@
 //!
 //! The map only says where they are. Their attachments are in their own data directories.
 
-use serde::{Deserialize, Serialize};
 use weft_message::message;
-use weft_proto::id::{HostId, NodeId};
+use weft_proto::id::NodeId;
 
 use crate::map::NodeState;
 use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid, names};
+
+pub use crate::map::hosts::ManagedAdapter;
 
 /// Most managed adapters of a cluster.
 pub const ADAPTERS_MAX: usize = 4096;
 
 /// Longest address: a DNS name and a port.
 const ADDRESS_BYTES_MAX: usize = 260;
-
-/// How to reach an adapter, and how to recognise it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ManagedAdapter {
-    /// Its `--manage-listen`, as `HOST:PORT`.
-    pub address: String,
-    /// Drawn at its first start.
-    pub id: HostId,
-    /// The name of the credential that it presents, in a secure cluster.
-    pub credential: Option<String>,
-}
 
 impl ClusterMap {
     /// Returns each managed adapter with its name and the nodes that probe its address. Two nodes probe each adapter, so that a

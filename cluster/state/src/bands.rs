@@ -10,12 +10,12 @@ use weft_proto::band::{
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, Epoch, IncarnationId, VolumeId};
 
-use super::command::{BandProposal, Refusal, Reply};
-use super::layout::{BandRecord, Quarantined, VolumeLayout};
-use super::map::Pool;
-use super::rule::Limit;
-use super::{ClusterState, invalid};
+use crate::command::BandProposal;
+use crate::layout::{BandRecord, Quarantined, VolumeLayout};
+use crate::map::{Phase, Pool};
 use crate::replay::OldFeature;
+use crate::rule::Limit;
+use crate::{ClusterState, Refusal, Reply, invalid};
 
 /// Which of a volume's bands an answer lists, in the order of their numbers: large volumes have hundreds of thousands,
 /// more than one message can hold.
@@ -177,7 +177,7 @@ impl ClusterState {
     }
 
     /// The bands that answered this request before, as they are now.
-    pub(super) fn answered(&self, id: VolumeId, request: u64) -> Option<Vec<Band>> {
+    pub fn answered(&self, id: VolumeId, request: u64) -> Option<Vec<Band>> {
         let layout = self.layouts.get(&id)?;
         let (_, bands) = layout.answered.iter().find(|(known, _)| *known == request)?;
         Some(
@@ -292,10 +292,7 @@ impl ClusterState {
 
     pub(super) fn publish_root(&mut self, update: &RootUpdate) -> Result<Reply, Refusal> {
         let owner = self.owner_at(update.volume, update.epoch)?;
-        if !matches!(
-            self.volume(update.volume)?.phase,
-            super::map::Phase::Serving { .. }
-        ) {
+        if !matches!(self.volume(update.volume)?.phase, Phase::Serving { .. }) {
             // A root of an epoch that does not serve yet comes with the end of its takeover.
             return Err(Refusal::WrongPhase(update.volume));
         }

@@ -13,12 +13,12 @@ use weft_proto::band::Geometry;
 use weft_proto::space::{Admission, Stall};
 use weft_proto::units::MIB;
 
-use crate::ClusterState;
-use crate::admission::{FILL_ADMITTED, FILL_STATED, KEPT_FOR_HOSTS_DIVISOR, room_in};
-use crate::map::{ClusterMap, Pool, Volume};
+use crate::admission::room_in;
+use crate::constants::{FILL_ADMITTED, FILL_STATED, KEPT_FOR_HOSTS_DIVISOR};
+use crate::map::{Pool, Volume};
 use crate::model::Operation;
-use crate::report::Reports;
-use crate::report::owner_report;
+use crate::report::{Reports, owner_report};
+use crate::{ClusterMap, ClusterState};
 
 pub use forecast::Forecast;
 
@@ -92,7 +92,7 @@ pub fn installed_domains(map: &ClusterMap, pool: &Pool) -> usize {
 }
 
 /// Whether the default geometry of `pool` fits its drives, including those that are down or have failed.
-pub(crate) fn default_fits(map: &ClusterMap, pool: &Pool) -> bool {
+pub fn default_fits(map: &ClusterMap, pool: &Pool) -> bool {
     let installed = map.spread(pool, map.installed_drives(pool));
     map.rule(pool).widest(pool.geometry.m, installed) >= pool.geometry.n().into()
 }

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use weft_message::message;
+use weft_placement::DriveClass;
 use weft_proto::id::{DriveId, PoolId};
 use weft_proto::media::Media;
 
-use crate::map::{Drive, DriveClass, DriveState, Pool};
+use crate::map::{Drive, DriveState, Pool};
 use crate::replay::OldFeature;
 use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid};
 
@@ -40,7 +41,7 @@ impl Pool {
     }
 
     /// Whether the two pools compete for the same drives.
-    pub(crate) fn shares_drives_with(&self, other: &Self) -> bool {
+    pub fn shares_drives_with(&self, other: &Self) -> bool {
         DriveClass::BY_SPEED
             .into_iter()
             .any(|class| self.takes(class) && other.takes(class))

@@ -4,14 +4,23 @@
 //! applied. Lost replies are normal, so every command is safe to repeat with the same content: if the first attempt took
 //! effect, the repetition gets the same reply.
 
-mod refusal;
+pub(crate) mod drives;
+pub(crate) mod history;
+pub(crate) mod hosts;
+mod level;
+pub(crate) mod nodes;
+pub(crate) mod pools;
+pub(crate) mod recovery;
+pub(crate) mod replication;
+pub(crate) mod security;
+pub(crate) mod services;
 mod table;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use weft_placement::DriveClass;
 use weft_proto::band::{Band, BandPurpose, ChunkAddress, ChunkSize, Geometry, Replacement, RootUpdate, Tier};
-use weft_proto::compression::Compression;
 use weft_proto::id::{
     BandId, DriveId, DriveUuid, Epoch, HostId, IncarnationId, MapVersion, NodeId, PoolId, StripeNumber,
     VolumeId,
@@ -19,16 +28,25 @@ use weft_proto::id::{
 use weft_proto::media::{IndirectionUnit, Zones};
 use weft_proto::nqn::Nqn;
 
-use super::constants::Constant;
-use super::events::Record;
-use super::healing::HealCommand;
-use super::level::Level;
-use super::map::{Cluster, DomainLevel, DriveClass, DriveHome, DriveState, Origin, Presentation, Settings};
-use super::recovery::RecoveryCommand;
-use super::scrub::ScrubProgress;
+use crate::constants::Constant;
+use crate::level::Level;
+use crate::map::node::FabricEndpoints;
+use crate::map::scrub::ScrubProgress;
+use crate::map::security::Author;
+use crate::map::{Cluster, DriveHome, DriveState, Origin, Presentation, Settings};
+use drives::{HealCommand, ScanSetCommand};
+use history::Stamp;
+use hosts::{HostCommand, SecretCommand};
+use nodes::{FitnessCommand, ShutdownCommand, StopCommand};
+use pools::{PlacementCommand, SpaceCommand};
+use recovery::{RecoveryCommand, SalvageCommand};
+use security::SecurityCommand;
+use services::ServiceCommand;
 
-pub use super::drives::commands::DriveCommand;
-pub use refusal::Refusal;
+pub use crate::refusal::Refusal;
+pub use drives::DriveCommand;
+pub use nodes::NewNode;
+pub use pools::{NewPool, NewVolume};
 
 /// A change of the cluster state, as the Raft log stores it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -332,7 +350,7 @@ pub enum Command {
         finished: bool,
     },
     /// A step of a salvage, which gives up a volume's lost blocks. Level 3.
-    Salvage(crate::salvage::SalvageCommand),
+    Salvage(SalvageCommand),
     /// A command whose effects enter the history. Only the leader proposes it, and never within a batch.
     Record(Box<Record>),
     /// Checks the state against the drives, or restores the state from them. Level 3.
@@ -340,22 +358,22 @@ pub enum Command {
     /// Moves or grows a drive, or tracks its write mark. Level 3.
     Drive(DriveCommand),
     /// Changes who may call a secure cluster. Level 4.
-    Security(crate::security::SecurityCommand),
+    Security(SecurityCommand),
     /// Publishes where a node serves other nodes. Level 4.
     SetFabricEndpoints {
         /// The node's live incarnation.
         by: IncarnationId,
         /// Replaces the node's endpoints.
-        endpoints: crate::endpoints::FabricEndpoints,
+        endpoints: FabricEndpoints,
     },
     /// Changes the secrets of a host or an external target. Level 4.
-    Secret(crate::secrets::SecretCommand),
+    Secret(SecretCommand),
     /// Changes a volume's snapshots, base, limits or place in the trash. Level 5.
-    Service(crate::services::ServiceCommand),
+    Service(ServiceCommand),
     /// Changes where data may be placed. Level 7.
-    Placement(crate::rule::PlacementCommand),
+    Placement(PlacementCommand),
     /// Changes how a pool's space is used. Level 7.
-    Space(crate::admission::SpaceCommand),
+    Space(SpaceCommand),
     /// Advances the [uptime](crate::time), and starts and ends the periods that are measured in uptime. The leader proposes
     /// this command. Level 7.
     Tick {
@@ -365,13 +383,13 @@ pub enum Command {
         time: u64,
     },
     /// Changes a node's fitness to own volumes. Level 7.
-    Fitness(crate::fitness::FitnessCommand),
+    Fitness(FitnessCommand),
     /// Renews a drive's scan set. Level 7.
-    ScanSet(crate::scan_sets::ScanSetCommand),
+    ScanSet(ScanSetCommand),
     /// Attaches adapters with their secrets, or requires secrets of all hosts. Level 7.
-    Host(crate::hosts::HostCommand),
+    Host(HostCommand),
     /// Takes or ends the reservation to stop nodes. Level 7.
-    Stop(crate::stops::StopCommand),
+    Stop(StopCommand),
     /// A command with an operator's consent that it lowers the protection or the retention of volumes. Level 8.
     Consented(Box<Command>),
     /// The owner has stopped its engine without a final root, and gives the next epoch to `to`, which replays the log.
@@ -397,29 +415,9 @@ pub enum Command {
         version: MapVersion,
     },
     /// Shuts the whole cluster down, or resumes it. Level 8.
-    Shutdown(crate::shutdown::ShutdownCommand),
+    Shutdown(ShutdownCommand),
     /// A command with the role of its sender. Only the leader proposes it. Level 8.
-    Authored(crate::security::authors::Author, Box<Command>),
-}
-
-/// The description of a node that is added or updated.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewNode {
-    /// The node's name, unique in the cluster.
-    pub name: String,
-    /// The failure domain above the node, if any.
-    pub rack: Option<String>,
-    /// The agent's gRPC address, `host:port`.
-    pub control_address: String,
-    /// The agent's NVMe/TCP address, `host:port`.
-    pub nvme_address: String,
-    /// A number drawn with the data directory, which reveals a node that has lost the directory:
-    /// [`member`](crate::map::member).
-    #[serde(default)]
-    pub data_dir: u32,
-    /// The highest level that the agent supports.
-    #[serde(default)]
-    pub max_level: Level,
+    Authored(Author, Box<Command>),
 }
 
 /// A drive as its label describes it.
@@ -447,54 +445,27 @@ pub struct NewDrive {
     pub registrants_max: u32,
 }
 
-/// The description of a pool to create.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewPool {
-    /// The pool's name, unique in the cluster.
-    pub name: String,
-    /// The default geometry of the pool's volumes.
-    pub geometry: Geometry,
-    /// The level of the failure domains over which the chunks of a band are spread.
-    pub domain: DomainLevel,
-    /// The drive classes that the pool uses; at least one.
-    pub classes: BTreeSet<DriveClass>,
-}
-
-/// The description of a volume to create.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewVolume {
-    /// The volume's name, unique in the cluster.
-    pub name: String,
-    /// The pool that holds the volume's bands.
-    pub pool: PoolId,
-    /// The size: a whole number of 4096-byte blocks, and at least one.
-    pub size_bytes: u64,
-    /// The logical block size, 512 or 4096.
-    pub block_bytes: u32,
-    /// The geometry. `None` selects the pool's default.
-    pub geometry: Option<Geometry>,
-    /// The namespace's UUID, drawn by the proposer.
-    pub uuid: [u8; 16],
-    /// The NQN of the volume's subsystem. From level 3 on, an NQN that another volume has or had gets a suffix.
-    pub subnqn: Nqn,
-    /// The hosts that may use the volume.
-    pub allowed_hosts: BTreeSet<Nqn>,
-    /// The nodes that present the volume.
-    pub presentation: Presentation,
-    /// The node that should become the first owner.
-    pub preferred: Option<NodeId>,
-    /// The compression. `None` selects the pool's default. Level 5.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub compression: Option<Compression>,
-    /// The volume's labels. Level 7.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub labels: crate::labels::Labels,
-    /// The volume's filters, each with a version. A clone also gets the filters of its source. Level 7.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub filters: Vec<weft_proto::filter::FilterSpec>,
-    /// The further settings.
-    #[serde(default, skip_serializing_if = "crate::map::is_default")]
-    pub extra: crate::settings::StoredOptions,
+/// An owner's request for bands, from which the leader makes a [`Command::GrantBands`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BandRequest {
+    /// The volume that needs the bands.
+    pub volume: VolumeId,
+    /// The owner's epoch.
+    pub epoch: Epoch,
+    /// Drawn by the owner; a repeated request gets the same bands. Seeds the spread too.
+    pub request: u64,
+    /// Host writes leave the reserve alone.
+    pub purpose: BandPurpose,
+    /// The pool that the bands are to be in.
+    #[serde(default, skip_serializing_if = "Tier::is_capacity")]
+    pub tier: Tier,
+    /// The size of the chunks. The leader may choose another.
+    pub chunk_size: ChunkSize,
+    /// Bands wanted; fewer may be granted where space ends.
+    pub count: u32,
+    /// Whether to refuse, with [`Refusal::AwaitsRegistration`], rather than to grant narrower bands than there would be
+    /// once the owner has registered on every drive in service. An owner that has just started is better off waiting.
+    pub patient: bool,
 }
 
 /// The drives that placement proposes for one band.
@@ -568,7 +539,7 @@ pub enum Reply {
     /// The scan set that has been prepared for a drive.
     ScanSet(weft_proto::scan_set::ScanSet),
     /// The reply to [`DriveCommand::BeginDeallocation`].
-    Deallocation(crate::deallocation::Deallocation),
+    Deallocation(drives::Deallocation),
 }
 
 impl Reply {
@@ -588,4 +559,13 @@ impl Reply {
             _ => Vec::new(),
         }
     }
+}
+
+/// A command whose effects enter the history.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    /// The time, actor and causes that the leader has added.
+    pub stamp: Stamp,
+    /// The command. It has the same effect and the same reply as without the stamp.
+    pub command: Command,
 }

@@ -7,9 +7,7 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Level;
-use crate::map::NODES_MAX;
-use crate::{ClusterState, Refusal, Reply, invalid};
+use crate::level::Level;
 
 /// The constants of one cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,7 +79,7 @@ impl Constants {
     };
 
     /// One field, and the values that it accepts.
-    fn field(&mut self, constant: Constant) -> (&mut u64, RangeInclusive<u64>) {
+    pub(crate) fn field(&mut self, constant: Constant) -> (&mut u64, RangeInclusive<u64>) {
         match constant {
             Constant::InternalBandsPerVolume => (&mut self.internal_bands_per_volume, 2..=64),
             Constant::MapDivisor => (&mut self.map_divisor, 2..=273),
@@ -136,17 +134,28 @@ impl Constant {
     }
 }
 
-impl ClusterState {
-    pub(super) fn set_constant(&mut self, constant: Constant, value: u64) -> Result<Reply, Refusal> {
-        let (field, accepted) = self.map.constants.field(constant);
-        if !accepted.contains(&value) {
-            let reason = format!("{} to {}, not {value}", accepted.start(), accepted.end());
-            return Err(invalid(&format!("{constant:?}"), &reason));
-        }
-        if std::mem::replace(field, value) == value {
-            return Ok(Reply::Unchanged);
-        }
-        self.map_changed();
-        Ok(Reply::Applied)
-    }
-}
+/// The most bands of one grant in a zoned pool. A relocation needs no more, unless its copies are far narrower.
+pub const BANDS_PER_GRANT_MAX: u32 = 2;
+
+/// Most nodes that present one volume, since each needs its own controller IDs. Below level 6 this also limits the cluster.
+pub const NODES_MAX: u16 = 127;
+
+/// Most nodes of a cluster, from level 6 on.
+pub const CLUSTER_NODES_MAX: usize = 1024;
+/// Most volumes of a cluster, those in the trash included. The whole map then takes half of the largest message.
+pub const VOLUMES_MAX: usize = 32_768;
+
+/// The share of the bands that live data fills at the stated capacity, in percent.
+pub(crate) const FILL_STATED: u64 = 90;
+/// The share at which a pool is full. The difference covers page maps and the error of the owners' estimates.
+pub(crate) const FILL_ADMITTED: u64 = 92;
+/// The share at which guaranteed volumes are refused too. The difference covers what others write until they learn of a full pool.
+pub(crate) const FILL_GUARANTEED: u64 = 95;
+/// The share at which background copies stop: just above 95 % of the stated capacity.
+pub(crate) const FILL_BY_COPIES: u64 = 86;
+/// Background copies leave the capacity, and the quota, divided by this to hosts.
+pub(crate) const KEPT_FOR_HOSTS_DIVISOR: u64 = 20;
+
+/// By how much compression can multiply the share of the page maps in a pool. A block takes 512 bytes at least, and its
+/// part of a header.
+pub(crate) const COMPRESSED_MAP_FACTOR: u64 = 6;

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_proto::id::{DriveId, VolumeId};
 
-use crate::delta::Changed;
 use crate::replay::OldFeature;
+use crate::state::journal::Changed;
 use crate::{ClusterMap, ClusterState, Touched};
 
 /// The drives, layouts and volumes that a slice copies, beyond as many as have changed since the slice before. Measured: a

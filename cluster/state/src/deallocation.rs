@@ -5,27 +5,19 @@
 #[cfg(test)]
 mod tests;
 
-use serde::{Deserialize, Serialize};
-use weft_proto::band::{ChunkAddress, ChunkSize};
+use weft_proto::band::ChunkAddress;
 use weft_proto::id::{DriveId, IncarnationId};
 
-use crate::healing::QuarantinedChunk;
+use crate::command::drives::QuarantinedChunk;
 use crate::map::Drive;
 use crate::replay::OldFeature;
 use crate::space::DriveSpace;
 use crate::{ClusterMap, ClusterState, Refusal, Reply};
 
+pub use crate::command::drives::Deallocation;
+
 /// A deallocation holds at most the drive's free space divided by this.
 const FREE_DIVISOR: u64 = 32;
-
-/// Chunks that are in quarantine until they are deallocated.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Deallocation {
-    /// The drive needs this [grant mark](weft_proto::band::GrantMark) first. Older metadata may have data in these chunks.
-    pub serial: u64,
-    /// At least one.
-    pub chunks: Vec<(QuarantinedChunk, ChunkSize)>,
-}
 
 impl ClusterMap {
     /// Whether deallocation waits for the operator, because `weft recover` may have taken volumes for free space.

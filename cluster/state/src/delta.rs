@@ -9,8 +9,11 @@ use serde::{Deserialize, Serialize};
 use weft_proto::id::{DriveId, IncarnationId, MapVersion, NodeId, VolumeId};
 
 use crate::ClusterMap;
+use crate::map::hosts::{Holder, HostRecord, ManagedAdapter, SecretStatus};
 use crate::map::{Drive, Incarnation, Node, Volume};
-use crate::secrets::{Holder, SecretStatus};
+use crate::state::journal::differing;
+
+pub use crate::state::journal::Changed;
 pub use view::{NodeView, ViewUpdate};
 
 /// Deltas that are kept to bring a former version up to date.
@@ -25,46 +28,6 @@ const RECENT_MIN: usize = 4;
 
 /// Former versions that are kept for reuse. A reader seldom holds more than one.
 const SPARES_MAX: usize = 2;
-
-/// The drives and volumes that may differ between two maps.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Changed {
-    /// Added or changed.
-    pub drives: BTreeSet<DriveId>,
-    /// Added, changed or removed.
-    pub volumes: BTreeSet<VolumeId>,
-}
-
-impl Changed {
-    /// Compares all entries of two maps.
-    #[must_use]
-    pub fn between(old: &ClusterMap, new: &ClusterMap) -> Self {
-        Self {
-            drives: differing(&old.drives, &new.drives).into_iter().copied().collect(),
-            volumes: differing(&old.volumes, &new.volumes)
-                .into_iter()
-                .copied()
-                .collect(),
-        }
-    }
-}
-
-fn differing<'a, K: Ord, V: PartialEq>(old: &'a BTreeMap<K, V>, new: &'a BTreeMap<K, V>) -> Vec<&'a K> {
-    let (mut keys, mut old) = (Vec::new(), old.iter().peekable());
-    for (key, value) in new {
-        while let Some((removed, _)) = old.next_if(|(known, _)| *known < key) {
-            keys.push(removed);
-        }
-        if old
-            .next_if(|(known, _)| *known == key)
-            .is_none_or(|(_, known)| known != value)
-        {
-            keys.push(key);
-        }
-    }
-    keys.extend(old.map(|(removed, _)| removed));
-    keys
-}
 
 /// New values of entries, and `None` for those that are gone.
 type Entries<K, V> = Vec<(K, Option<V>)>;
@@ -172,9 +135,9 @@ pub struct MapDelta {
     volumes: Entries<VolumeId, Volume>,
     secrets: Entries<Holder, SecretStatus>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    hosts: Entries<weft_proto::nqn::Nqn, crate::hosts::HostRecord>,
+    hosts: Entries<weft_proto::nqn::Nqn, HostRecord>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    adapters: Entries<String, crate::adapters::ManagedAdapter>,
+    adapters: Entries<String, ManagedAdapter>,
 }
 
 impl MapDelta {

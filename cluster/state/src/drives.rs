@@ -5,14 +5,15 @@ pub(crate) mod waits;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weft_placement::DriveClass;
 use weft_proto::id::{DriveId, IncarnationId};
 
-use super::command::{NewDrive, Refusal, Reply};
-use super::layout::DriveChunks;
-use super::map::{Drive, DriveClass, DriveCondition, DriveHome, DriveState, Registration};
-use super::space::DriveSpace;
-use super::{ClusterState, invalid, names};
+use crate::command::NewDrive;
+use crate::layout::DriveChunks;
+use crate::map::{Drive, DriveCondition, DriveHome, DriveState, Registration};
 use crate::replay::OldFeature;
+use crate::space::DriveSpace;
+use crate::{ClusterState, Refusal, Reply, invalid, names};
 
 impl ClusterState {
     pub(super) fn add_drive(&mut self, new: NewDrive) -> Result<Reply, Refusal> {
@@ -218,7 +219,7 @@ impl ClusterState {
     /// What keeps a drive from being taken out: data. What is in quarantine holds none, and a server's drive that failed may
     /// never say that its dead writers are fenced. Should it come back, its agent forgets them. An external target does not,
     /// so its quarantine counts until the drive is out.
-    pub(super) fn used_mib(&self, id: DriveId) -> u64 {
+    pub fn used_mib(&self, id: DriveId) -> u64 {
         let is_foreign =
             |drive: &Drive| matches!(drive.home, DriveHome::External { .. }) && drive.out.is_none();
         let is_foreign = self.map.drives.get(&id).is_some_and(is_foreign);

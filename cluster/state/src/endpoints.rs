@@ -2,37 +2,14 @@
 
 use std::net::SocketAddr;
 
-use serde::{Deserialize, Serialize};
 use weft_proto::id::IncarnationId;
 
 use crate::{ClusterState, Refusal, Reply, invalid};
 
+pub use crate::map::node::FabricEndpoints;
+
 /// Networks on which a node can serve other nodes.
 pub const NETWORKS_MAX: usize = 2;
-
-/// What a node offers beside its NVMe address. Its agent publishes this from its configuration.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct FabricEndpoints {
-    /// One address for each network, the preferred one first. Without any, the node's NVMe address is used.
-    pub addresses: Vec<SocketAddr>,
-    /// Whether it also accepts QUIC, on the UDP ports of the same addresses.
-    pub quic: bool,
-    /// Where it serves hosts over RDMA.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub rdma: Option<SocketAddr>,
-    /// Whether it also serves nodes there.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub rdma_for_nodes: bool,
-}
-
-impl FabricEndpoints {
-    /// Whether the node offers only its NVMe address, as every node below level 4 does.
-    #[must_use]
-    pub fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
-}
 
 impl ClusterState {
     pub(crate) fn set_fabric_endpoints(

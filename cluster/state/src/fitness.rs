@@ -1,47 +1,16 @@
 //! Nodes that are up and should not own volumes: the others cannot reach them, or they keep failing
 //! (`docs/design/half-alive.md`).
 
-mod links;
 #[cfg(test)]
 mod tests;
 
-use std::time::Duration;
-
-use serde::{Deserialize, Serialize};
-use weft_proto::id::{IncarnationId, NodeId};
-
 use crate::map::Node;
+use crate::map::node::FAILURE_PENALTY;
 use crate::{ClusterState, Command, Refusal, Reply};
 
-pub(crate) use links::unreachable_nodes;
-pub use links::{Link, LinkFault, Port, Symptom};
-
-/// The penalty of a failure. A planned stop has half, since a supervisor may be what restarts the agent.
-const FAILURE_PENALTY: u32 = 2;
-/// A node flaps from this penalty on.
-const FLAPPING_PENALTY: u32 = 3 * FAILURE_PENALTY;
-/// A node's penalty is cleared when it has been up and reachable for this long.
-pub const STEADY_TIME: Duration = Duration::from_secs(300);
-
-/// What speaks against a node as an owner.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Fitness {
-    /// Most other nodes cannot use its data port.
-    pub is_unreachable: bool,
-    /// Grows with each failure outside maintenance.
-    pub penalty: u32,
-    /// Its agent has announced a planned stop.
-    pub(crate) is_stopping: bool,
-}
-
-impl Fitness {
-    /// Whether it has failed again and again.
-    #[must_use]
-    pub fn is_flapping(&self) -> bool {
-        self.penalty >= FLAPPING_PENALTY
-    }
-}
+pub use crate::command::nodes::FitnessCommand;
+pub use crate::map::node::{Fitness, STEADY_TIME};
+pub use crate::report::links::{Link, LinkFault, Port, Symptom};
 
 impl Node {
     /// Counts the end of its agent, or of its reachability.
@@ -56,18 +25,6 @@ impl Node {
             self.fitness.penalty = self.fitness.penalty.saturating_add(penalty);
         }
     }
-}
-
-/// A change of a node's [`Fitness`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the names of the fields say it all")]
-pub enum FitnessCommand {
-    /// Records the leader's conclusion from the agents' reports.
-    SetUnreachable { node: NodeId, is_unreachable: bool },
-    /// Clears the penalty, unless it has changed since the leader saw it.
-    ClearPenalty { node: NodeId, penalty: u32 },
-    /// An agent is about to exit because it was told to.
-    AnnounceStop { incarnation: IncarnationId },
 }
 
 impl From<FitnessCommand> for Command {

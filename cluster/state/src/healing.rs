@@ -4,7 +4,6 @@
 //! (`docs/design/healing.md`).
 
 mod fit;
-mod policy;
 mod quarantine;
 mod target;
 #[cfg(test)]
@@ -12,88 +11,15 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
-use weft_proto::id::{DriveId, IncarnationId, NodeId};
+use weft_proto::id::{DriveId, NodeId};
 
-use crate::map::{Drive, DriveCondition, DriveHome, DriveState, Origin};
+use crate::map::{Drive, DriveHome, DriveState, Origin};
 use crate::{ClusterState, Refusal, Reply};
 
-pub use policy::{Policy, PolicySetting, SILENCE};
-pub use quarantine::{QUARANTINE_LISTED_MAX, QuarantinedChunk};
+pub use crate::command::drives::{HealCommand, QuarantinedChunk};
+pub use crate::map::policy::{Policy, PolicySetting, SILENCE};
+pub use quarantine::QUARANTINE_LISTED_MAX;
 pub use target::{DriveFill, Fills, emptiest_target};
-
-/// A change of the state that self-healing acts on.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HealCommand {
-    /// Marks drives out, so that their chunks are rebuilt now, or in again.
-    SetOut {
-        /// The drives.
-        drives: BTreeSet<DriveId>,
-        /// `true` marks the drives out, and `false` marks them in.
-        out: bool,
-        /// Whether the leader or an operator decides. The leader cannot override an operator.
-        by: Origin,
-    },
-    /// Starts or cancels the drain of drives. A drain is refused without a spare failure domain and enough free space.
-    /// Cancelling an automatic drain also resets the drive's error count.
-    SetDraining {
-        /// The drives.
-        drives: BTreeSet<DriveId>,
-        /// `true` starts the drain, and `false` cancels it.
-        draining: bool,
-        /// Whether the leader or an operator decides. The leader cannot override an operator.
-        by: Origin,
-    },
-    /// Starts or cancels an operator's drain of a node: all its drives, and the volumes that it owns.
-    SetNodeDraining {
-        /// The node.
-        node: NodeId,
-        /// `true` starts the drain, and `false` cancels it.
-        draining: bool,
-    },
-    /// Starts, extends or ends a node's maintenance.
-    SetMaintenance {
-        /// The node.
-        node: NodeId,
-        /// The end of the maintenance, in seconds since 1970. `None` ends the maintenance now.
-        until: Option<u64>,
-    },
-    /// Ends a node's maintenance, unless the maintenance has been extended since the leader saw it expire.
-    ExpireMaintenance {
-        /// The node.
-        node: NodeId,
-        /// The leader's clock, in seconds since 1970.
-        now: u64,
-    },
-    /// Records a drive's condition, as the agents that use the drive experience it.
-    SetCondition {
-        /// The drive.
-        drive: DriveId,
-        /// The leader's conclusion.
-        condition: DriveCondition,
-    },
-    /// Raises a drive's error count. The command carries the total, so that a repetition changes nothing.
-    RecordDriveErrors {
-        /// The drive.
-        drive: DriveId,
-        /// The count in the proposer's map, plus the errors that the proposer has found since.
-        total: u64,
-    },
-    /// Changes one setting of the policy.
-    SetPolicy {
-        /// The setting.
-        setting: PolicySetting,
-        /// The setting's new value. Switches take 0 and 1.
-        value: u64,
-    },
-    /// Frees chunks in quarantine. Their writer is live, and has proved that none of its writes can still reach the chunks.
-    ReleaseQuarantine {
-        /// The writer.
-        incarnation: IncarnationId,
-        /// The chunks, as [`ClusterState::quarantined`] listed them before the proof.
-        chunks: Vec<QuarantinedChunk>,
-    },
-}
 
 impl ClusterState {
     pub(super) fn heal(&mut self, command: HealCommand) -> Result<Reply, Refusal> {

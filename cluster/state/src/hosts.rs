@@ -1,6 +1,5 @@
 //! Which hosts may use a volume, and which of them must have a secret (`docs/design/security.md`, "Hosts").
 
-pub mod network;
 mod proof;
 #[cfg(test)]
 mod tests;
@@ -8,18 +7,22 @@ mod writers;
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
 use weft_message::{Message, message};
 use weft_proto::id::{PoolId, VolumeId};
 use weft_proto::nqn::Nqn;
 
-use crate::invariants::Violation;
+use crate::command::hosts::{SecretChange, SecretCommand, SecretSet};
 use crate::map::Volume;
+use crate::map::hosts::{Holder, Kind};
 use crate::replay::OldFeature;
-use crate::secrets::{Holder, Kind, SecretChange, SecretCommand, SecretSet, Secrets};
+use crate::state::Violation;
+use crate::state::trust::Secrets;
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid};
-pub use network::Network;
-pub use proof::{HostRecord, NETWORKS_MAX, Proof, ProofCommand, Sighting};
+
+pub use crate::command::hosts::{HostCommand, Proof, ProofCommand, Sighting};
+pub use crate::map::hosts::HostRecord;
+pub use crate::map::network::Network;
+pub use proof::NETWORKS_MAX;
 pub use writers::guest_of_node;
 
 /// How the plain host NQN of a Kubernetes node begins.
@@ -47,31 +50,6 @@ pub enum HostKind<'a> {
     Adapter(&'a str),
     /// Any other NVMe/TCP host.
     Network,
-}
-
-/// A change of hosts' access. Level 7.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the fields' names say what they are")]
-pub enum HostCommand {
-    /// Allows an adapter's attachment together with its secrets.
-    AllowAdapter {
-        volume: VolumeId,
-        host: Nqn,
-        secrets: SecretSet,
-        /// As in [`Command::AllowHost`].
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        shared: Option<bool>,
-    },
-    /// Adds secrets to an attachment that is allowed. It replaces none.
-    SecureAdapter {
-        volume: VolumeId,
-        host: Nqn,
-        secrets: SecretSet,
-    },
-    /// Sets whether every host on the network must have a secret.
-    RequireSecrets(bool),
-    /// Level 9.
-    Proof(ProofCommand),
 }
 
 impl From<HostCommand> for Command {
@@ -178,7 +156,7 @@ impl ClusterMap {
     }
 
     /// Whether the secrets of `holder` come and go with an adapter's attachment. The limit on holders does not count them.
-    pub(crate) fn is_managed(&self, holder: &Holder) -> bool {
+    pub fn is_managed(&self, holder: &Holder) -> bool {
         self.has(OldFeature::HostAccess)
             && matches!(holder, Holder::Host(host) if matches!(self.host_kind(host), HostKind::Adapter(_)))
     }

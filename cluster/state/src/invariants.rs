@@ -5,16 +5,33 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_proto::id::{BandId, DriveId};
 
-use super::constants::Constants;
-use super::healing::Policy;
-use super::map::{DriveState, IncarnationState, Node, NodeState, Phase, Registration};
-use super::{ClusterState, NextIds};
+use crate::constants::Constants;
+use crate::drives::waits::only_a_salvage_ends_a_wait;
+use crate::hosts::{created_hosts_have_volumes, required_secrets_stay};
+use crate::layout::usage::usage_counts_every_band;
+use crate::map::policy::Policy;
+use crate::map::{DriveState, IncarnationState, Node, NodeState, Phase, Registration};
+use crate::model::dedup::stores_are_private;
+use crate::model::{doubts_keep_snapshots, shapes_are_current};
+use crate::ownership::surrendered_epochs_are_settled;
+use crate::presentation::slots_are_unique;
 use crate::replay::OldFeature;
+use crate::rule::grants_survive_a_server;
+use crate::scan_sets::roots_are_uncovered;
+use crate::secrets::the_map_describes_the_secrets;
+use crate::services::replication::{replicas_are_consistent, replicas_keep_a_complete_point};
+use crate::services::{
+    bases_outlive_their_clones, held_snapshots_stay, selected_schedules_are_current, services_are_consistent,
+};
+use crate::state::sums::the_sums_are_current;
+use crate::stops::one_caller_holds_a_stop;
+use crate::tiers::spreads_are_current;
+use crate::time::trash_lasts_its_period;
+use crate::zones::open_chunks_are_limited;
+use crate::{ClusterState, NextIds};
 
-/// One sentence with the numbers.
-pub type Violation = String;
-
-pub use crate::journal::the_journal_has_every_change;
+pub use crate::state::Violation;
+pub use crate::state::journal::the_journal_has_every_change;
 
 /// Every violation of every invariant of one state.
 #[must_use]
@@ -28,7 +45,7 @@ pub fn violations(state: &ClusterState) -> Vec<Violation> {
         retired_nqns_are_not_in_use,
         places_are_unique,
         phases_agree_with_epochs,
-        crate::ownership::surrendered_epochs_are_settled,
+        surrendered_epochs_are_settled,
         the_root_lies_in_a_band_of_the_volume,
         quarantine_waits_for_somebody,
         replacements_belong_to_the_owner_and_a_column,
@@ -40,20 +57,20 @@ pub fn violations(state: &ClusterState) -> Vec<Violation> {
         quarantine_tickets_are_unique,
         drives_know_their_grants,
         the_trust_list_is_usable,
-        crate::secrets::the_map_describes_the_secrets,
-        crate::hosts::created_hosts_have_volumes,
-        crate::services::services_are_consistent,
-        crate::services::stores_are_private,
-        crate::services::replication::replicas_are_consistent,
-        crate::services::selected_schedules_are_current,
-        crate::admission::usage_counts_every_band,
-        crate::tiers::spreads_are_current,
-        crate::model::shapes_are_current,
-        crate::model::doubts_keep_snapshots,
-        crate::zones::open_chunks_are_limited,
-        crate::sums::the_sums_are_current,
-        crate::presentation::slots_are_unique,
-        crate::scan_sets::roots_are_uncovered,
+        the_map_describes_the_secrets,
+        created_hosts_have_volumes,
+        services_are_consistent,
+        stores_are_private,
+        replicas_are_consistent,
+        selected_schedules_are_current,
+        usage_counts_every_band,
+        spreads_are_current,
+        shapes_are_current,
+        doubts_keep_snapshots,
+        open_chunks_are_limited,
+        the_sums_are_current,
+        slots_are_unique,
+        roots_are_uncovered,
     ]
     .into_iter()
     .flat_map(|invariant| invariant(state))
@@ -70,14 +87,14 @@ pub fn violations_between(before: &ClusterState, after: &ClusterState) -> Vec<Vi
         identifiers_are_never_reused,
         the_level_never_falls,
         outdated_metadata_changes_no_layout,
-        crate::services::bases_outlive_their_clones,
-        crate::services::held_snapshots_stay,
-        crate::services::replication::replicas_keep_a_complete_point,
-        crate::hosts::required_secrets_stay,
-        crate::time::trash_lasts_its_period,
-        crate::stops::one_caller_holds_a_stop,
-        crate::rule::grants_survive_a_server,
-        crate::drives::waits::only_a_salvage_ends_a_wait,
+        bases_outlive_their_clones,
+        held_snapshots_stay,
+        replicas_keep_a_complete_point,
+        required_secrets_stay,
+        trash_lasts_its_period,
+        one_caller_holds_a_stop,
+        grants_survive_a_server,
+        only_a_salvage_ends_a_wait,
     ]
     .into_iter()
     .flat_map(|invariant| invariant(before, after))
@@ -137,7 +154,8 @@ pub fn outdated_metadata_changes_no_layout(before: &ClusterState, after: &Cluste
 /// A secure cluster can sign certificates, has an administrator, and requires none before every node has a key.
 #[must_use]
 pub fn the_trust_list_is_usable(state: &ClusterState) -> Vec<Violation> {
-    use crate::security::{Phase, Role};
+    use crate::command::security::Role;
+    use crate::map::security::Phase;
     let (trust, keys) = (&state.security.trust, &state.security.keys);
     let is_open = trust.phase == Phase::Open;
     let mut roles = trust.credentials.values().map(|grant| &grant.role);

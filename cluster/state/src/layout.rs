@@ -5,13 +5,17 @@
 //! chunk is not reused until that incarnation is fenced on the drive, or has proved that its writes have ended
 //! (`docs/design/overview.md`, invariant 3).
 
+pub(crate) mod usage;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use weft_proto::band::{Band, ChunkAddress, ChunkSize, Replacement, RootPointer};
+use weft_proto::band::{Band, ChunkAddress, ChunkSize, DriveClass, Replacement, RootPointer};
 use weft_proto::id::{BandId, Epoch, IncarnationId, StripeNumber};
 
-use super::space::DriveSpace;
+use crate::defaults::is_default;
+use crate::space::{Area, DriveSpace};
+use usage::VolumeUsage;
 
 /// The bands and the root of one volume.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -35,14 +39,14 @@ pub struct VolumeLayout {
     pub root_from_drives: bool,
     /// The volume's space usage, once a root has reported it. Level 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub usage: Option<crate::admission::VolumeUsage>,
+    pub usage: Option<VolumeUsage>,
     /// The owner has been granted bands for a relocation, and has not published the root that frees the source bands. Level
     /// 7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_relocating: bool,
     /// The drive space that the volume holds outside its own pool. Level 7.
-    #[serde(default, skip_serializing_if = "crate::map::is_default")]
-    pub spread: crate::tiers::BandSpread,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub spread: BandSpread,
     /// The epoch to recover, if the owner of that epoch has surrendered it. Level 8.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub surrendered: Option<Epoch>,
@@ -125,7 +129,7 @@ pub struct DriveChunks {
     pub write_mark: u64,
     /// The state of the drive's scan set, once a scan set has been prepared. Level 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub scan: Option<crate::scan_sets::ScanState>,
+    pub scan: Option<ScanState>,
 }
 
 /// A freed chunk that must not be reused yet.
@@ -181,5 +185,71 @@ impl VolumeLayout {
                 .map(|(column, _)| column)
                 .collect();
         }
+    }
+}
+
+/// What the state knows of a drive's scan set.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ScanState {
+    /// The numbers of the last set that was prepared, and of the last that was confirmed.
+    pub(crate) prepared: u64,
+    pub(crate) confirmed: u64,
+    /// The free space of the prepared set, until that is confirmed.
+    pub(crate) pending: Option<Area>,
+    /// Where chunks may be granted.
+    pub(crate) allowed: Area,
+    /// The next set is due when so much more has been granted, or has been covered.
+    pub(crate) grants_left_mib: u64,
+    pub(crate) covers_left_mib: u64,
+    /// The free space that a refused grant needs.
+    pub(crate) needed_mib: u64,
+}
+
+impl ScanState {
+    pub(crate) fn prepare(&mut self, free_mib: u64, area: Area, spare_mib: u64, is_first: bool) {
+        // A drive without a set is scanned whole.
+        if is_first {
+            self.allowed = area.clone();
+        }
+        self.allowed.retain(|slab, bits| {
+            *bits &= area.get(slab).unwrap_or(&0);
+            *bits != 0
+        });
+        self.grants_left_mib = (spare_mib.min(free_mib) / 2).max(1);
+        self.covers_left_mib = spare_mib;
+        self.needed_mib = 0;
+        self.prepared += 1;
+        self.pending = Some(area);
+    }
+
+    /// Returns whether another set is due.
+    pub(crate) fn confirm(&mut self, number: u64) -> bool {
+        let Some(area) = self.pending.take().filter(|_| number == self.prepared) else {
+            // Two agents may have written at once, so the prepared set is in doubt too.
+            self.allowed.clear();
+            self.confirmed = 0;
+            return true;
+        };
+        (self.allowed, self.confirmed) = (area, number);
+        self.grants_left_mib == 0 || self.covers_left_mib == 0
+    }
+}
+
+/// The drive space that a volume holds outside its own pool, in MiB.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BandSpread {
+    /// In its fast pool.
+    pub fast_mib: u64,
+    /// In displaced bands, by the class of the chunk's drive. No entry is 0.
+    pub displaced_mib: BTreeMap<DriveClass, u64>,
+}
+
+impl BandSpread {
+    /// Returns all of it.
+    #[must_use]
+    pub fn total_mib(&self) -> u64 {
+        self.fast_mib + self.displaced_mib.values().sum::<u64>()
     }
 }

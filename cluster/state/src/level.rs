@@ -5,16 +5,12 @@
 //! [`Command::RaiseLevel`] raises the level, and the level never falls. Agents serve from [`Level::FLOOR`] on.
 //! `docs/design/upgrades.md` has the rules for adding a level.
 
-mod commands;
-
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_proto::id::{IncarnationId, NodeId};
 
-use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid};
+use crate::refusal::Refusal;
 
 /// A set of commands, formats and rules that all agents of a cluster understand. Absent from stored data, it is 0.
 #[derive(
@@ -48,7 +44,7 @@ impl Level {
         self.require_level(feature.level())
     }
 
-    fn require_level(self, needed: Self) -> Result<(), Refusal> {
+    pub(crate) fn require_level(self, needed: Self) -> Result<(), Refusal> {
         if self < needed {
             return Err(Refusal::NeedsLevel {
                 needed,
@@ -126,93 +122,5 @@ features! {
 impl fmt::Display for Level {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
-    }
-}
-
-impl ClusterMap {
-    /// Whether the cluster may use `feature`.
-    #[must_use]
-    pub fn supports(&self, feature: Feature) -> bool {
-        self.level.supports(feature)
-    }
-
-    /// Checks that the cluster may use `feature`.
-    ///
-    /// # Errors
-    /// [`Refusal::NeedsLevel`], which names the command that raises the level.
-    pub fn require(&self, feature: Feature) -> Result<(), Refusal> {
-        self.level.require(feature)
-    }
-
-    /// Checks that a command of level `needed` may be used.
-    ///
-    /// # Errors
-    /// [`Refusal::NeedsLevel`], which names the command that raises the level.
-    pub fn require_level(&self, needed: Level) -> Result<(), Refusal> {
-        self.level.require_level(needed)
-    }
-
-    /// The command that raises the level, given the highest level that each incarnation has reported.
-    ///
-    /// # Errors
-    /// [`Refusal::NodesNotUpgraded`] unless every node runs an incarnation that supports `level`.
-    pub fn propose_level(
-        &self,
-        level: Level,
-        reported: &BTreeMap<IncarnationId, Level>,
-    ) -> Result<Command, Refusal> {
-        let supporting = reported.iter().filter(|(_, max)| **max >= level);
-        let supported_by = supporting.map(|(incarnation, _)| *incarnation).collect();
-        self.check_all_support(level, &supported_by)?;
-        Ok(Command::RaiseLevel { level, supported_by })
-    }
-
-    /// Checks that every node's live incarnation is in `supported_by`. A node that is down fails the check, because it may
-    /// come back with an older release.
-    fn check_all_support(&self, level: Level, supported_by: &BTreeSet<IncarnationId>) -> Result<(), Refusal> {
-        let supports = |incarnation| self.is_live(incarnation) && supported_by.contains(&incarnation);
-        let lacking = self
-            .nodes
-            .values()
-            .filter(|node| !node.incarnation.is_some_and(supports));
-        let nodes: Vec<NodeId> = lacking.map(|node| node.id).collect();
-        if nodes.is_empty() {
-            return Ok(());
-        }
-        Err(Refusal::NodesNotUpgraded { level, nodes })
-    }
-}
-
-impl ClusterState {
-    /// Raises the level. Checks `supported_by` again, since a node may have joined or been rolled back after the leader
-    /// collected the reports.
-    pub(super) fn raise_level(
-        &mut self,
-        level: Level,
-        supported_by: &BTreeSet<IncarnationId>,
-    ) -> Result<Reply, Refusal> {
-        if level <= self.map.level {
-            return Ok(Reply::Unchanged);
-        }
-        self.map.check_all_support(level, supported_by)?;
-        self.map.level = level;
-        self.map_changed();
-        Ok(Reply::Applied)
-    }
-
-    /// Refuses an agent whose release is too old for the cluster's level.
-    ///
-    /// At level 0 no agent may be refused, because the first release drops the `max_level` field. The refusal is a variant
-    /// that the first release can decode and print.
-    pub(super) fn check_agent_level(&self, max_level: Level) -> Result<(), Refusal> {
-        if max_level >= self.map.level {
-            return Ok(());
-        }
-        let reason = format!(
-            "the cluster is at level {}, and this agent's release supports level {max_level} at most; \
-             install the release that the other nodes run",
-            self.map.level
-        );
-        Err(invalid("release", &reason))
     }
 }

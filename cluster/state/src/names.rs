@@ -2,8 +2,9 @@
 
 use weft_message::message;
 
+use crate::level::Level;
+use crate::refusal::{Refusal, invalid};
 use crate::replay::OldFeature;
-use crate::{Level, Refusal, invalid};
 
 /// Longest name from level 3 on, in bytes. The longest NQN that is built from such a name has 215 of 223 bytes.
 pub const NAME_BYTES_MAX: usize = 128;

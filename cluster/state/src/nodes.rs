@@ -6,13 +6,14 @@ use weft_message::message;
 use weft_proto::band::WINDOW_ROWS_DEFAULT;
 use weft_proto::id::{DriveId, HostId, IncarnationId, NodeId};
 
-use super::command::{NewNode, Refusal, Reply};
-use super::map::{
-    CLUSTER_NODES_MAX, Cluster, DriveHome, DriveState, Incarnation, IncarnationState, NODES_MAX, Node,
-    NodeState, Presentation, Registration, Settings, Volume,
+use crate::command::NewNode;
+use crate::constants::{CLUSTER_NODES_MAX, NODES_MAX};
+use crate::map::{
+    Cluster, DriveHome, DriveState, Incarnation, IncarnationState, Node, NodeState, Presentation,
+    Registration, Settings, Volume,
 };
-use super::{ClusterState, Level, invalid, names};
 use crate::replay::OldFeature;
+use crate::{ClusterState, Level, Refusal, Reply, invalid, names};
 
 impl ClusterState {
     pub(super) fn init(&mut self, cluster: Cluster) -> Result<Reply, Refusal> {

@@ -24,10 +24,10 @@ use weft_proto::band::{ChunkAddress, EpochGrant, RootUpdate};
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, Epoch, IncarnationId, NodeId, StripeNumber, VolumeId};
 
-use super::command::{Refusal, Reply};
-use super::invariants::Violation;
-use super::map::{NodeState, Owner, Phase};
-use super::{BandPage, ClusterState};
+use crate::bands::BandPage;
+use crate::map::{NodeState, Owner, Phase};
+use crate::state::Violation;
+use crate::{ClusterState, Refusal, Reply};
 
 impl ClusterState {
     pub(super) fn begin_takeover(

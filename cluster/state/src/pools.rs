@@ -1,14 +1,15 @@
 //! Pools as an operator creates, changes and deletes them.
 
 use weft_message::message;
+use weft_placement::DriveClass;
 use weft_proto::band::Geometry;
 use weft_proto::id::PoolId;
 
-use super::command::{NewPool, Refusal, Reply};
-use super::map::{DriveClass, Pool};
-use super::model::Operation;
-use super::{ClusterState, invalid, names};
+use crate::command::NewPool;
+use crate::map::Pool;
+use crate::model::Operation;
 use crate::replay::OldFeature;
+use crate::{ClusterState, Refusal, Reply, invalid, names};
 
 impl Pool {
     /// Returns a pool whose other settings are the defaults.
@@ -136,7 +137,7 @@ impl ClusterState {
 }
 
 /// A geometry that came over the wire has not been through its constructor. A pool's default always has parity.
-pub(super) fn check_pool_geometry(geometry: Geometry) -> Result<(), Refusal> {
+pub(crate) fn check_pool_geometry(geometry: Geometry) -> Result<(), Refusal> {
     match Geometry::new(geometry.k, geometry.m) {
         Some(_) => Ok(()),
         None => Err(invalid("geometry", "1 to 16 data and 1 to 4 parity shards")),

@@ -6,10 +6,11 @@ use std::collections::BTreeSet;
 
 use weft_proto::id::{NodeId, VolumeId};
 
-use crate::invariants::Violation;
-use crate::map::{NODES_MAX, Node, NodeState, Presentation, Volume};
+use crate::constants::NODES_MAX;
+use crate::hash::mix;
+use crate::map::{Node, NodeState, Presentation, Volume};
 use crate::replay::OldFeature;
-use crate::working_set::mix;
+use crate::state::Violation;
 use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid};
 
 /// Running nodes that present a volume of a large cluster: its hosts keep a path after two failures.

@@ -19,12 +19,12 @@ use weft_proto::band::Replacement;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, DriveId, Epoch, IncarnationId, VolumeId};
 
-use super::ClusterState;
-use super::command::{Refusal, ReplacementRequest, Reply};
-use super::layout::{BandRecord, GrantedReplacement, Replaced};
-use super::map::{Owner, Phase};
-use super::rule::Neighbours;
+use crate::command::ReplacementRequest;
+use crate::layout::{BandRecord, GrantedReplacement, Replaced};
+use crate::map::{Owner, Phase};
 use crate::replay::OldFeature;
+use crate::rule::Neighbours;
+use crate::{ClusterState, Refusal, Reply};
 
 /// Aborted attempts that a band remembers. Owners back off after failures, so this many take half an hour and more, and
 /// no copy of a request is that late. A rule of level 2.

@@ -8,9 +8,8 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-use weft_message::{Message, message};
-use weft_proto::band::{Band, GrantMark};
+use weft_message::message;
+use weft_proto::band::GrantMark;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::DriveId;
 
@@ -18,45 +17,11 @@ use crate::command::DriveCommand;
 use crate::replay::OldFeature;
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid};
 
-pub use absence::{Absence, DriveIdentity};
-pub use catalog::{Catalog, CatalogDrive, CatalogNode, VolumeRecord};
-pub use restore::{RestoredCluster, RestoredVolume};
-
-/// The commands of this module. The restoring ones are accepted only by a new generation in which no agent has started.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RecoveryCommand {
-    /// Compares the marks that an agent has read from drives with the grants on record. Replies [`Reply::Unchanged`] if
-    /// the state knows of all of them.
-    CheckMarks(BTreeMap<DriveId, GrantMark>),
-    /// Restores nodes, drives and pools.
-    RestoreCluster(Box<RestoredCluster>),
-    /// Restores a volume, with the band of its root.
-    RestoreVolume(Box<RestoredVolume>),
-    /// Restores further bands of restored volumes.
-    RestoreBands(Vec<Band>),
-}
-
-/// The evidence that the state is outdated.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Outdated {
-    /// The name of the drive.
-    pub drive: String,
-    /// The mark on the drive.
-    pub found: GrantMark,
-    /// The last grant on it that the state knows.
-    pub known: GrantMark,
-}
-
-impl Outdated {
-    /// What an operator should do.
-    #[must_use]
-    pub fn remedy() -> Message {
-        message!(
-            "put the newest data directories back, or run `weft recover --dry-run` to see what the drives hold and then \
-             `weft recover`"
-        )
-    }
-}
+pub use crate::command::recovery::{
+    Catalog, CatalogDrive, CatalogNode, RecoveryCommand, RestoredCluster, RestoredVolume, VolumeRecord,
+};
+pub use crate::map::cluster::{Absence, Outdated};
+pub use absence::DriveIdentity;
 
 impl ClusterMap {
     /// Refuses all but the commands by which agents start and report, once the state is known to be outdated.

@@ -9,47 +9,10 @@ use serde::{Deserialize, Serialize};
 use weft_proto::band::{Band, Geometry};
 use weft_proto::id::DriveId;
 
-use crate::ClusterMap;
-use crate::map::{DriveState, Origin};
+use crate::map::{ClusterMap, DriveState, Origin};
 
+pub use crate::command::history::VolumeHealth;
 pub use domains::Domains;
-
-/// The health of a band or a volume, from best to worst.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum VolumeHealth {
-    /// No column is missing.
-    #[default]
-    Healthy,
-    /// Columns are missing, and at least one more may fail.
-    Degraded,
-    /// Columns are missing or not yet separated, and one more failure can make data unreadable.
-    Critical,
-    /// Too many columns are missing to read all data. Enough of them may return.
-    Unavailable,
-    /// Too many columns are on drives that have failed, or that an operator has given up.
-    Lost,
-}
-
-impl VolumeHealth {
-    /// Returns the name in JSON, metrics and tables.
-    #[must_use]
-    pub fn label(self) -> &'static str {
-        match self {
-            Self::Healthy => "healthy",
-            Self::Degraded => "degraded",
-            Self::Critical => "critical",
-            Self::Unavailable => "unavailable",
-            Self::Lost => "lost",
-        }
-    }
-}
-
-impl std::fmt::Display for VolumeHealth {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.label())
-    }
-}
 
 /// The drives that cannot be read. Build it once, and assess many bands with it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -112,7 +75,7 @@ pub struct Failures {
 
 impl Failures {
     /// Returns the failures that both tolerate.
-    pub(crate) fn least(self, other: Self) -> Self {
+    pub fn least(self, other: Self) -> Self {
         Self {
             servers: self.servers.min(other.servers),
             drives: self.drives.min(other.drives),

@@ -3,10 +3,7 @@
 //! No agent serves below the floor, but stored logs begin there, and must replay to the state that they had. So only `apply`
 //! asks for an [`OldFeature`]. All other code takes these features for granted.
 
-use weft_proto::id::{HostId, IncarnationId};
-
-use crate::level::features;
-use crate::{ClusterMap, ClusterState, Command, Level, Refusal};
+use crate::level::{Level, features};
 
 impl Level {
     /// The first release, which does not know of levels.
@@ -173,42 +170,5 @@ features! {
         Authors,
         /// A full history drops the oldest event of the actor with the most events.
         FairHistory,
-    }
-}
-
-impl ClusterMap {
-    /// Whether the entry that is being applied falls under `feature`.
-    pub(crate) fn has(&self, feature: OldFeature) -> bool {
-        self.level.has(feature)
-    }
-}
-
-impl ClusterState {
-    /// Returns the log entry that raises the cluster to the floor, whichever nodes are down. No agent of an older release
-    /// may be running.
-    ///
-    /// The previous release runs at the floor, so it has to apply the entry in the same way, and its `RaiseLevel` needs a
-    /// live incarnation of every node. Each node that is down therefore gets an incarnation that ends within the entry.
-    pub fn migration(&self) -> Result<Command, Refusal> {
-        let map = &self.map;
-        let live = |incarnation: Option<IncarnationId>| incarnation.filter(|id| map.is_live(*id));
-        let down = map.nodes.values().filter(|node| live(node.incarnation).is_none());
-        let stand_ins = Vec::from_iter(down.zip((self.next.incarnation..).map(IncarnationId)));
-        let running = map.nodes.values().filter_map(|node| live(node.incarnation));
-        let raise = Command::RaiseLevel {
-            level: Level::FLOOR,
-            supported_by: running.chain(stand_ins.iter().map(|(_, id)| *id)).collect(),
-        };
-        map.require_current(&raise)?;
-        let starts = stand_ins.iter().map(|(node, id)| Command::StartIncarnation {
-            node: node.id,
-            host_id: HostId([0; 16]),
-            key: id.0,
-            max_level: Level::FLOOR,
-        });
-        let ends = stand_ins
-            .iter()
-            .map(|(_, id)| Command::MarkDead { incarnation: *id });
-        Ok(Command::Batch(starts.chain([raise]).chain(ends).collect()))
     }
 }

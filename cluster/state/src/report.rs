@@ -3,6 +3,8 @@
 //! Reports steer policies and describe health. No safety rests on them. Every field has a default, so that agents of
 //! different releases understand each other.
 
+pub(crate) mod links;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -10,10 +12,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, VolumeId};
 
-use crate::Level;
-use crate::fitness::Link;
+use crate::defaults::is_default;
+use crate::level::Level;
 use crate::map::{Phase, Volume};
 use crate::redundancy::Redundancy;
+use links::{Link, Symptom};
+
+pub use weft_proto::space::TierWrites;
 
 /// Longest interval between two reports of an agent.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -146,14 +151,14 @@ pub struct AgentStatus {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub failing_filters: BTreeMap<String, String>,
     /// The times at which the agent could not run.
-    #[serde(skip_serializing_if = "crate::map::is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub stalls: Stalls,
     /// The write of the Raft log that the agent waits for, if the write is overdue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pending_sync: Option<PendingSync>,
     /// The managed adapters that this agent probes and cannot connect to, by name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub silent_adapters: BTreeMap<String, crate::fitness::Symptom>,
+    pub silent_adapters: BTreeMap<String, Symptom>,
 }
 
 /// How long an agent remembers a stall.
@@ -307,20 +312,18 @@ pub struct VolumeReport {
     /// Commands that have waited for a limit or for their share, in this epoch.
     pub delayed_commands: u64,
     /// The offset up to which a clone has been flattened.
-    #[serde(skip_serializing_if = "crate::map::is_default")]
+    #[serde(skip_serializing_if = "crate::defaults::is_default")]
     pub flattened_bytes: u64,
     /// The last attempt to flatten the clone has failed.
-    #[serde(skip_serializing_if = "crate::map::is_default")]
+    #[serde(skip_serializing_if = "crate::defaults::is_default")]
     pub is_flatten_stalled: bool,
     /// The data that only a second site's points keep, once that site has stopped replacing the points.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub point_bytes: Option<u64>,
     /// Bytes written to each tier in this epoch. Zero without a fast pool.
-    #[serde(skip_serializing_if = "crate::map::is_default")]
+    #[serde(skip_serializing_if = "crate::defaults::is_default")]
     pub written: TierWrites,
 }
-
-pub use weft_proto::space::TierWrites;
 
 /// Host I/O, measured at the volumes' owners.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -404,7 +407,7 @@ pub enum Blocked {
 }
 
 /// Returns the report of the agent that serves `volume`, and its part about the present epoch.
-pub(crate) fn owner_report<'a>(
+pub fn owner_report<'a>(
     volume: &Volume,
     reports: &'a Reports,
 ) -> Option<(&'a AgentReport, &'a VolumeReport)> {

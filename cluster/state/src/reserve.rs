@@ -9,16 +9,12 @@ use serde::{Deserialize, Serialize};
 use weft_placement::depth_mib;
 use weft_proto::band::{BandPurpose, ChunkSize, Geometry};
 
-use super::admission::Ledger;
-use super::constants::Constants;
-use super::map::Pool;
-use super::sums::VolumeSums;
-use super::{ClusterState, Refusal};
+use crate::admission::Ledger;
+use crate::constants::{COMPRESSED_MAP_FACTOR, Constants};
+use crate::map::Pool;
 use crate::replay::OldFeature;
-
-/// By how much compression can multiply the share of the page maps in a pool. A block takes 512 bytes at least, and its
-/// part of a header.
-pub(crate) const COMPRESSED_MAP_FACTOR: u64 = 6;
+use crate::state::sums::VolumeSums;
+use crate::{ClusterState, Refusal};
 
 /// How full a pool is: over its drives in service, in MiB of raw capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,7 +58,7 @@ impl PoolSpace {
     }
 
     /// The refusal for want of space.
-    pub(super) fn no_space(&self) -> Refusal {
+    pub fn no_space(&self) -> Refusal {
         Refusal::NoSpace {
             free_mib: self.free_reach_mib,
             reserve_mib: self.reserve_mib(),

@@ -13,47 +13,23 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_placement::Policy;
+use weft_placement::{DomainLevel, Policy};
 use weft_proto::band::Geometry;
 use weft_proto::id::DriveId;
 
-use crate::ClusterMap;
-use crate::map::{DomainLevel, Drive, DriveState, Pool};
+use crate::map::{ClusterMap, Drive, DriveState, Pool};
 use crate::replay::OldFeature;
 
-pub use commands::PlacementCommand;
+pub use crate::command::pools::PlacementCommand;
 pub(crate) use commands::check_shards;
 pub(crate) use invariant::grants_survive_a_server;
 pub use neighbours::Neighbours;
-pub use spread::Spread;
+pub use spread::{Limit, Spread};
 
 /// A pool with drives in at most this many servers gets exposed bands when it could not be written otherwise.
 pub const EXPOSED_SERVERS_MAX: usize = 2;
 
-/// How many columns of one band may lie in one failure domain. They are always on distinct drives.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limit {
-    /// The level of the failure domains.
-    pub level: DomainLevel,
-    /// Most columns in each, at least 1.
-    pub shards: u8,
-}
-
 impl Limit {
-    /// Any distinct drives will do.
-    pub(crate) const DRIVES: Self = Self {
-        level: DomainLevel::Drive,
-        shards: 1,
-    };
-
-    /// Returns the highest limit at this level with which a band of `m` parity shards survives one domain.
-    fn highest(self, m: u8) -> Self {
-        Self {
-            shards: m.max(1),
-            ..self
-        }
-    }
-
     /// Whether one domain has more of `drives` than the limit allows.
     pub(crate) fn is_exceeded(self, map: &ClusterMap, drives: impl Iterator<Item = DriveId>) -> bool {
         let drives = drives.filter_map(|drive| map.drives.get(&drive));
@@ -83,11 +59,12 @@ impl Pool {
     }
 
     /// Returns the level at which the pool's limits apply. A pool of drive domains has a limit for each server.
-    pub(crate) fn limited_level(&self) -> DomainLevel {
+    pub fn limited_level(&self) -> DomainLevel {
         self.domain.max(DomainLevel::Node)
     }
 
-    pub(crate) fn policy(&self, limit: Limit) -> Policy {
+    /// Returns the pool's rule in the terms of placement.
+    pub fn policy(&self, limit: Limit) -> Policy {
         Policy {
             level: limit.level,
             shards_per_domain: limit.shards,
@@ -233,7 +210,7 @@ impl Rule {
     }
 
     /// Returns what [`Rule::grant_limit`] would be with only `drives` in service.
-    pub(crate) fn limit_on(&self, geometry: Geometry, drives: Spread) -> Limit {
+    pub fn limit_on(&self, geometry: Geometry, drives: Spread) -> Limit {
         self.relax(self.limit(geometry), geometry.m, drives)
     }
 

@@ -8,188 +8,26 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
 use weft_message::{Message, message};
-use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, SnapshotId, VolumeId};
+use weft_proto::id::{DriveId, IncarnationId, NodeId};
 
+use crate::command::history::VolumeHealth;
+use crate::command::recovery::Doubt;
 use crate::layout::BandRecord;
 use crate::map::{Phase, Volume};
-use crate::model::{Doubt, Operation};
-use crate::redundancy::{MissingDrives, VolumeHealth};
+use crate::model::Operation;
+use crate::redundancy::MissingDrives;
 use crate::replay::OldFeature;
 use crate::{ClusterMap, ClusterState, Feature, Refusal, Reply, invalid};
+
+pub use crate::command::recovery::SalvageCommand;
+pub use crate::map::salvage::{ByteRange, Loss, Outcome, RANGES_MAX, SalvageRequest, SalvageState};
 
 /// The field that a [`Refusal::Invalid`] of this module names. The reason of such a refusal is a complete message.
 pub const REFUSAL_FIELD: &str = "salvage";
 
-/// Most ranges in a [`Loss`].
-pub const RANGES_MAX: usize = 100;
-
 /// Longest reason for a failure, in bytes.
 pub const REASON_BYTES_MAX: usize = 400;
-
-/// The salvages of one volume.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct SalvageState {
-    /// The count of requests so far, which is also the number of the latest request.
-    pub requests: u64,
-    /// The request whose outcome the owner has not reported yet.
-    pub pending: Option<SalvageRequest>,
-    /// The last finished request, and its outcome.
-    pub answered: Option<(SalvageRequest, Outcome)>,
-    /// The volume's current loss, as the owner last counted it. `None` if the volume was never salvaged.
-    pub loss: Option<Loss>,
-    /// The drives for which the volume no longer waits, although other drives are outdated. Level 9.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub(crate) given_up: BTreeSet<DriveId>,
-}
-
-/// An operator's request, with the drives and the fencing state that `apply` has determined.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SalvageRequest {
-    /// Counts the volume's requests, from 1.
-    pub number: u64,
-    /// The owner only reports what would be lost.
-    pub dry_run: bool,
-    /// The drives to give up.
-    pub drives: BTreeSet<DriveId>,
-    /// The epoch that a takeover was recovering. The request does not apply to the recovery of another epoch.
-    pub recovers: Option<Epoch>,
-    /// The writer of that epoch is known to have stopped, so the takeover need not fence the writer on `drives`.
-    pub writer_stopped: bool,
-    /// The node on which that writer may still run, and hold its lease through `drives`. Set only in a dry run.
-    pub unfenced_node: Option<NodeId>,
-}
-
-/// The outcome of a salvage request.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Outcome {
-    /// The volume's loss after the salvage. For a dry run, the loss that a salvage would cause.
-    Done(Loss),
-    /// The request was not carried out, for this reason.
-    Failed(String),
-}
-
-/// What a volume has lost.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Loss {
-    /// Size of the blocks that read as errors.
-    pub lost_bytes: u64,
-    /// At most [`RANGES_MAX`] ranges that contain all lost blocks, in ascending order. If there are more ranges, the closest
-    /// neighbours are merged.
-    pub lost_ranges: Vec<ByteRange>,
-    /// Writes after the last checkpoint before the salvage may have vanished. Their blocks read as they did before.
-    pub recent_writes_may_be_missing: bool,
-    /// Bands with more than m lost columns that have not been emptied and freed yet.
-    pub dead_bands: u64,
-    /// In a [`SalvageCommand::RecordLoss`], the snapshots in which the owner has found lost blocks. With `None` every
-    /// snapshot is marked, although the newest may be intact. The state does not keep this field. Level 8.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub damaged_snapshots: Option<BTreeSet<SnapshotId>>,
-}
-
-/// A part of a volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ByteRange {
-    /// The start, in bytes from the start of the volume.
-    pub offset: u64,
-    /// The length in bytes.
-    pub length: u64,
-}
-
-/// A step of a salvage.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SalvageCommand {
-    /// An operator asks what a salvage would lose.
-    Preview {
-        /// The volume.
-        volume: VolumeId,
-        /// The request's number: one more than [`SalvageState::requests`]. With any other number the command changes
-        /// nothing.
-        number: u64,
-    },
-    /// An operator gives drives up. The new request replaces a pending request.
-    Start {
-        /// The volume.
-        volume: VolumeId,
-        /// As in [`Self::Preview`].
-        number: u64,
-        /// The drives of the preview. The command is refused if a preview would now name other drives.
-        drives: BTreeSet<DriveId>,
-        /// The epoch that was being recovered at the preview. The command is refused if that epoch has changed.
-        recovers: Option<Epoch>,
-        /// A node that the operator states to be powered off.
-        powered_off: Option<NodeId>,
-    },
-    /// The owner reports the outcome of a request.
-    Answer {
-        /// The volume.
-        volume: VolumeId,
-        /// The owner's epoch.
-        epoch: Epoch,
-        /// The request's number. The command changes nothing unless this request is pending.
-        number: u64,
-        /// The request's outcome.
-        outcome: Outcome,
-    },
-    /// The owner has counted the lost blocks again.
-    RecordLoss {
-        /// The volume.
-        volume: VolumeId,
-        /// The owner's epoch.
-        epoch: Epoch,
-        /// What is lost now.
-        loss: Loss,
-    },
-}
-
-impl SalvageCommand {
-    /// Whether the command has [`Loss::damaged_snapshots`].
-    pub(crate) fn names_snapshots(&self) -> bool {
-        matches!(self, Self::RecordLoss { loss, .. } if loss.damaged_snapshots.is_some())
-    }
-}
-
-impl SalvageState {
-    /// Whether no salvage was ever requested or recorded.
-    #[must_use]
-    pub fn is_unused(&self) -> bool {
-        *self == Self::default()
-    }
-
-    /// Returns the pending request, unless it is a dry run.
-    #[must_use]
-    pub fn ordered(&self) -> Option<&SalvageRequest> {
-        self.pending.as_ref().filter(|request| !request.dry_run)
-    }
-
-    /// Whether the takeover that recovers `epoch` may skip the fence on `drive`.
-    #[must_use]
-    pub fn waives_fence(&self, epoch: Epoch, drive: DriveId) -> bool {
-        self.ordered().is_some_and(|request| {
-            request.writer_stopped && request.recovers == Some(epoch) && request.drives.contains(&drive)
-        })
-    }
-}
-
-impl Loss {
-    /// Whether [`Self::lost_ranges`] contain lost blocks only.
-    #[must_use]
-    pub fn is_exact(&self) -> bool {
-        let lengths = self.lost_ranges.iter().map(|range| range.length);
-        lengths.fold(0, u64::saturating_add) == self.lost_bytes
-    }
-
-    fn check(&self) -> Result<(), Refusal> {
-        if self.lost_ranges.len() > RANGES_MAX {
-            return Err(invalid("lost_ranges", format!("at most {RANGES_MAX} ranges")));
-        }
-        Ok(())
-    }
-}
 
 fn refuse<T>(message: impl Into<Message>) -> Result<T, Refusal> {
     Err(invalid(REFUSAL_FIELD, message))

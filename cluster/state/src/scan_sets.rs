@@ -6,52 +6,24 @@
 #[cfg(test)]
 mod tests;
 
-use serde::{Deserialize, Serialize};
 use weft_proto::band::{ChunkAddress, ChunkSize, RootUpdate};
 use weft_proto::id::{DriveId, IncarnationId};
 use weft_proto::scan_set::{RANGES_MAX, ScanSet};
 
-use crate::invariants::Violation;
+use crate::hash::mix;
 use crate::layout::DriveChunks;
 use crate::replay::OldFeature;
-use crate::space::Area;
+use crate::state::Violation;
 use crate::{ClusterState, Command, Refusal, Reply};
+
+pub use crate::command::drives::ScanSetCommand;
+pub use crate::layout::ScanState;
 
 /// The most free space that an agent can ask for.
 pub const SPARE_MIB_MAX: u64 = 16 << 10;
 
 /// A set is renewed when it offers fewer chunks of a size than this, and a new one would offer more.
 const CHUNKS_MIN: u64 = 3;
-
-/// What the state knows of a drive's scan set.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ScanState {
-    /// The numbers of the last set that was prepared, and of the last that was confirmed.
-    prepared: u64,
-    confirmed: u64,
-    /// The free space of the prepared set, until that is confirmed.
-    pending: Option<Area>,
-    /// Where chunks may be granted.
-    allowed: Area,
-    /// The next set is due when so much more has been granted, or has been covered.
-    grants_left_mib: u64,
-    covers_left_mib: u64,
-    /// The free space that a refused grant needs.
-    needed_mib: u64,
-}
-
-/// A step in the renewal of a drive's scan set.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the variants describe their fields")]
-pub enum ScanSetCommand {
-    /// Asks for a new set, after [`Refusal::AwaitsScanSet`].
-    Request { drive: DriveId, needed_mib: u64 },
-    /// Makes a set with `spare_mib` of free space for each chunk size. Replies [`Reply::ScanSet`].
-    Prepare { drive: DriveId, spare_mib: u64 },
-    /// States which set the drive has, or 0. If that is not the expected one, grants wait for a new one.
-    Confirm { drive: DriveId, number: u64 },
-}
 
 impl From<ScanSetCommand> for Command {
     fn from(command: ScanSetCommand) -> Self {
@@ -61,7 +33,7 @@ impl From<ScanSetCommand> for Command {
 
 impl DriveChunks {
     /// Whether the drive has free chunks of `size`, and fewer than `count` of them can be granted before its next set.
-    pub(crate) fn awaits_scan_set(&self, size: ChunkSize, count: usize) -> bool {
+    pub fn awaits_scan_set(&self, size: ChunkSize, count: usize) -> bool {
         let count = count.min(self.space.available(size) as usize);
         self.scan
             .as_ref()
@@ -155,9 +127,7 @@ impl ClusterState {
             Some(scan) if space.available(size) > 0 => {
                 let needed_mib = count as u64 * u64::from(size.mib());
                 // A zone can fail by itself, and first fit would offer its chunk to every attempt of a rebuild.
-                let passed = space
-                    .zoned_size()
-                    .map_or(0, |_| crate::working_set::mix(serial, 0) % CHUNKS_MIN);
+                let passed = space.zoned_size().map_or(0, |_| mix(serial, 0) % CHUNKS_MIN);
                 let first = space
                     .free_within(&scan.allowed, size)
                     .take(passed as usize + 1)
@@ -258,36 +228,6 @@ impl ClusterState {
             }
             self.count_down(chunk.drive, size, |scan| &mut scan.covers_left_mib);
         }
-    }
-}
-
-impl ScanState {
-    fn prepare(&mut self, free_mib: u64, area: Area, spare_mib: u64, is_first: bool) {
-        // A drive without a set is scanned whole.
-        if is_first {
-            self.allowed = area.clone();
-        }
-        self.allowed.retain(|slab, bits| {
-            *bits &= area.get(slab).unwrap_or(&0);
-            *bits != 0
-        });
-        self.grants_left_mib = (spare_mib.min(free_mib) / 2).max(1);
-        self.covers_left_mib = spare_mib;
-        self.needed_mib = 0;
-        self.prepared += 1;
-        self.pending = Some(area);
-    }
-
-    /// Returns whether another set is due.
-    fn confirm(&mut self, number: u64) -> bool {
-        let Some(area) = self.pending.take().filter(|_| number == self.prepared) else {
-            // Two agents may have written at once, so the prepared set is in doubt too.
-            self.allowed.clear();
-            self.confirmed = 0;
-            return true;
-        };
-        (self.allowed, self.confirmed) = (area, number);
-        self.grants_left_mib == 0 || self.covers_left_mib == 0
     }
 }
 

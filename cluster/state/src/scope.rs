@@ -10,8 +10,8 @@ use weft_proto::nqn::Nqn;
 
 use crate::labels::Selector;
 use crate::map::Volume;
+use crate::map::hosts::Holder;
 use crate::model::{Need, Operation};
-use crate::secrets::Holder;
 use crate::{ClusterMap, ClusterState};
 
 /// The volumes of a host that a scope takes. Two show whether the host has any besides a given one.

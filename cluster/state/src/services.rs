@@ -8,8 +8,6 @@ mod compression;
 mod filling;
 mod filters;
 mod holds;
-mod lease;
-mod qos;
 pub mod replication;
 mod reservations;
 pub(crate) mod schedule;
@@ -20,255 +18,42 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
-use weft_message::Message;
-use weft_proto::compression::Compression;
-use weft_proto::filter::FilterId;
-use weft_proto::id::{Epoch, NodeId, PoolId, SnapshotId, VolumeId};
-use weft_proto::nqn::Nqn;
-use weft_proto::nvme::reservation::table::{Notice, ReservationTable};
+use weft_proto::id::VolumeId;
 
-pub use crate::model::backups::{
-    BackupCommand, BackupOutcome, BackupRules, BackupSchedule, BackupScope, BackupStatus, RepositoryStatus,
-    Retention,
-};
-pub use crate::model::clones::{Base, CHAIN_FLATTENED_ABOVE};
-pub(crate) use crate::model::dedup::stores_are_private;
-pub use crate::model::dedup::{DedupCommand, Obstacle, PassResult, Sharing, Store};
-pub use crate::model::keys::WrappedKey;
-pub use crate::model::purpose::{Purpose, Snapshot};
-pub use crate::model::record::Services;
-pub use crate::model::trash::Trashed;
-pub use filling::{FillCommand, Filling};
-pub(crate) use filters::check_new_filters;
-pub(crate) use holds::{HOLDS_MAX, held_snapshots_stay};
-pub use holds::{Hold, HoldCommand};
-pub use lease::Lease;
-pub use qos::{PartialQos, Qos};
-pub use reservations::{REGISTRANTS_MAX, Reservations};
-pub(crate) use schedule::SCHEDULES_MAX;
-pub use schedule::{Schedule, format_interval};
-pub(crate) use selections::selected_schedules_are_current;
-pub use selections::{LabelCommand, SELECTED_SCHEDULES_MAX, Selection};
-pub use snapshots::{
-    GROUP_VOLUMES_MAX, NewSnapshot, Revert, SNAPSHOTS_MAX, SNAPSHOTS_PER_VOLUME_MAX, SnapshotState,
-};
-
-use crate::command::NewVolume;
-use crate::invariants::Violation;
+use crate::command::services::Acts;
 use crate::map::Volume;
-use crate::model::{GapCommand, Kind, Operation};
+use crate::model::{Kind, Operation};
+use crate::refusal::conflict;
 use crate::replay::OldFeature;
-use crate::settings::StoredOptions;
+use crate::state::Violation;
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply};
 
-/// A change of a volume's data services.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(
-    missing_docs,
-    reason = "fields are documented where their names do not say it all"
-)]
-pub enum ServiceCommand {
-    /// Requests a snapshot of one volume, or of several volumes at the same point in time.
-    CreateSnapshot(NewSnapshot),
-    /// The owner has cut a snapshot of a group, and holds its volume's writes back.
-    HoldSnapshot {
-        volume: VolumeId,
-        epoch: Epoch,
-        snapshot: SnapshotId,
-    },
-    /// The owner has published a root that names the snapshot.
-    ConfirmSnapshot {
-        volume: VolumeId,
-        epoch: Epoch,
-        snapshot: SnapshotId,
-    },
-    /// The owner cannot take the snapshot. The snapshot's whole group is aborted.
-    AbortSnapshot {
-        volume: VolumeId,
-        epoch: Epoch,
-        snapshot: SnapshotId,
-    },
-    /// Deletes a snapshot that has no clones.
-    DeleteSnapshot { volume: VolumeId, snapshot: SnapshotId },
-    /// Allows or forbids a host to read a snapshot.
-    SetSnapshotHost {
-        volume: VolumeId,
-        snapshot: SnapshotId,
-        host: Nqn,
-        allowed: bool,
-    },
-    /// Gives a volume without hosts the contents of its snapshot, from its next epoch on.
-    Revert {
-        volume: VolumeId,
-        snapshot: SnapshotId,
-        /// The request ID, drawn by the proposer. Never 0.
-        request: u64,
-    },
-    /// The owner has published a root with the revert.
-    ConfirmRevert {
-        volume: VolumeId,
-        epoch: Epoch,
-        request: u64,
-    },
-    /// Sets how many snapshots the schedule of this interval keeps. 0 removes the schedule and leaves its snapshots.
-    SetSchedule {
-        volume: VolumeId,
-        every_seconds: u64,
-        keep: u32,
-    },
-    /// Adds a volume that starts with the contents of a snapshot. Replies [`Reply::Volume`].
-    Clone {
-        volume: VolumeId,
-        snapshot: SnapshotId,
-        new: Box<NewVolume>,
-        /// The clone's own key. Required if the snapshot is encrypted.
-        key: Option<WrappedKey>,
-    },
-    /// Adds an encrypted volume. Replies [`Reply::Volume`].
-    CreateEncrypted { new: Box<NewVolume>, key: WrappedKey },
-    /// Makes all owners wrap their volumes' keys with this cluster key.
-    SetClusterKey { id: String },
-    /// The owner has wrapped the volume's key with the current cluster key.
-    Rewrap {
-        volume: VolumeId,
-        epoch: Epoch,
-        key: WrappedKey,
-    },
-    /// The owner has published a root with this wrapping.
-    ConfirmKey {
-        volume: VolumeId,
-        epoch: Epoch,
-        key: WrappedKey,
-    },
-    /// Makes a clone copy the blocks that it still reads from its base.
-    Flatten { volume: VolumeId },
-    /// The owner has published a root that needs no base.
-    ConfirmFlatten { volume: VolumeId, epoch: Epoch },
-    /// Sets the codec of a volume's later writes.
-    SetCompression {
-        volume: VolumeId,
-        compression: Compression,
-    },
-    /// Sets the compression of the volumes that are created in a pool from now on.
-    SetPoolCompression { pool: PoolId, compression: Compression },
-    /// Replaces a volume's limits and weight.
-    SetQos { volume: VolumeId, qos: Qos },
-    /// The owner has applied a host's reservation command, with this result.
-    SetReservations {
-        volume: VolumeId,
-        epoch: Epoch,
-        /// One above the serial number of the table to which the command was applied.
-        serial: u64,
-        table: ReservationTable,
-        notices: Vec<Notice>,
-    },
-    /// Sets for how long a pool keeps the volumes that are deleted from now on.
-    SetTrashPeriod { pool: PoolId, seconds: u64 },
-    /// Moves a volume to the trash, and detaches its hosts.
-    Trash {
-        volume: VolumeId,
-        /// The proposer's clock, in seconds since 1970.
-        at: u64,
-    },
-    /// Brings a volume back from the trash.
-    Restore { volume: VolumeId, name: String },
-    /// Permanently deletes a volume in the trash, unless the volume has been restored.
-    Purge { volume: VolumeId },
-    /// Changes the limits and the weight for which a value is given. Level 7.
-    ChangeQos {
-        volume: VolumeId,
-        max_iops: Option<u64>,
-        max_bytes_per_second: Option<u64>,
-        burst_ms: Option<u64>,
-        weight: Option<u32>,
-    },
-    /// Stops a flattening. The clone keeps its base, and the blocks that were already copied. Level 7.
-    CancelFlatten { volume: VolumeId },
-    /// Changes the holds on snapshots. Level 7.
-    Hold(HoldCommand),
-    /// Changes an unfinished volume. Level 7.
-    Fill(FillCommand),
-    /// Changes the schedules of backups, or records their results. Level 7.
-    Backup(BackupCommand),
-    /// An administrator's [`Self::ChangeQos`]: its values also become the volume's ceiling. Level 7.
-    SetQosCeiling { volume: VolumeId, change: PartialQos },
-    /// Changes labels, or the schedules that select by them. Level 7.
-    Label(LabelCommand),
-    /// Changes de-duplication. Level 7.
-    Dedup(DedupCommand),
-    /// The leader records the filters that a node's agent reports. Level 7.
-    SetNodeFilters {
-        node: NodeId,
-        filters: BTreeSet<FilterId>,
-    },
-    /// Adds, changes or removes an adapter that is managed over the network. Level 7.
-    SetAdapter {
-        name: String,
-        adapter: Option<crate::adapters::ManagedAdapter>,
-    },
-    /// Changes the further settings that are set in `chosen`. Level 8.
-    SetExtraOptions { volume: VolumeId, chosen: StoredOptions },
-    /// Starts or stops the work that closes a gap in a volume's protection. The leader proposes it. Level 8.
-    Gap(GapCommand),
-    /// Changes a replication, or takes one of its steps. Level 8.
-    Replication(replication::ReplicationCommand),
-}
+pub use crate::command::services::{
+    BackupCommand, BackupOutcome, BackupScope, DedupCommand, FillCommand, HoldCommand, LabelCommand,
+    NewSnapshot, ServiceCommand,
+};
+pub use crate::map::qos::{PartialQos, Qos};
+pub use crate::map::schedules::{
+    BackupSchedule, BackupStatus, RepositoryStatus, Retention, Schedule, Selection, format_interval,
+};
+pub use crate::map::services::{
+    Base, Filling, Hold, Lease, Reservations, Revert, SnapshotState, Trashed, WrappedKey,
+};
+pub use crate::model::backups::BackupRules;
+pub use crate::model::clones::CHAIN_FLATTENED_ABOVE;
+pub use crate::model::purpose::Purpose;
+pub use crate::model::record::{Obstacle, PassResult, Services, Sharing, Snapshot, Store};
+pub(crate) use filters::check_new_filters;
+pub(crate) use holds::{HOLDS_MAX, held_snapshots_stay};
+pub use reservations::REGISTRANTS_MAX;
+pub(crate) use schedule::SCHEDULES_MAX;
+pub use selections::SELECTED_SCHEDULES_MAX;
+pub(crate) use selections::selected_schedules_are_current;
+pub use snapshots::{GROUP_VOLUMES_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_VOLUME_MAX};
 
 impl From<ServiceCommand> for Command {
     fn from(command: ServiceCommand) -> Self {
         Self::Service(command)
-    }
-}
-
-/// On whose behalf a [`ServiceCommand`] acts, which decides who may send the command.
-pub(crate) enum Acts {
-    AsOwner(VolumeId, Epoch),
-    OnVolumes(Vec<VolumeId>),
-    AsAdministrator,
-}
-
-impl ServiceCommand {
-    pub(crate) fn acts(&self) -> Acts {
-        match self {
-            Self::HoldSnapshot { volume, epoch, .. }
-            | Self::ConfirmSnapshot { volume, epoch, .. }
-            | Self::AbortSnapshot { volume, epoch, .. }
-            | Self::ConfirmRevert { volume, epoch, .. }
-            | Self::Rewrap { volume, epoch, .. }
-            | Self::ConfirmKey { volume, epoch, .. }
-            | Self::SetReservations { volume, epoch, .. }
-            | Self::ConfirmFlatten { volume, epoch } => Acts::AsOwner(*volume, *epoch),
-            Self::CreateSnapshot(new) => Acts::OnVolumes(new.volumes.keys().copied().collect()),
-            Self::DeleteSnapshot { volume, .. }
-            | Self::SetSnapshotHost { volume, .. }
-            | Self::Revert { volume, .. }
-            | Self::SetSchedule { volume, .. }
-            | Self::Clone { volume, .. }
-            | Self::Flatten { volume }
-            | Self::CancelFlatten { volume }
-            | Self::SetCompression { volume, .. }
-            | Self::SetQos { volume, .. }
-            | Self::SetExtraOptions { volume, .. }
-            | Self::ChangeQos { volume, .. }
-            | Self::Trash { volume, .. }
-            | Self::Restore { volume, .. }
-            | Self::Purge { volume } => Acts::OnVolumes(vec![*volume]),
-            Self::Hold(command) => command.acts(),
-            Self::Fill(command) => command.acts(),
-            Self::Label(command) => command.acts(),
-            Self::Dedup(command) => command.acts(),
-            Self::SetTrashPeriod { .. }
-            | Self::SetQosCeiling { .. }
-            | Self::SetNodeFilters { .. }
-            | Self::SetAdapter { .. }
-            | Self::Backup(_)
-            | Self::Gap(_)
-            | Self::Replication(_)
-            | Self::SetPoolCompression { .. }
-            | Self::SetClusterKey { .. }
-            | Self::CreateEncrypted { .. } => Acts::AsAdministrator,
-        }
     }
 }
 
@@ -427,11 +212,6 @@ impl ClusterMap {
     }
 }
 
-/// Returns the refusal of a command that is well-formed, but conflicts with the current state.
-pub(crate) fn conflict(message: impl Into<Message>) -> Refusal {
-    Refusal::Conflict(message.into())
-}
-
 /// Checks the invariants of data services. Above all, data services exist only from level 5 on, and hosts use no volume that
 /// is unfinished, being reverted or in the trash.
 #[must_use]
@@ -503,4 +283,36 @@ pub fn bases_outlive_their_clones(before: &ClusterState, after: &ClusterState) -
         .filter(|(_, base)| before.map.base(base).is_some() && after.map.base(base).is_none())
         .map(|(clone, _)| format!("{clone} has lost its base"))
         .collect()
+}
+
+impl ClusterState {
+    pub(super) fn set_qos(&mut self, id: VolumeId, qos: Qos) -> Result<Reply, Refusal> {
+        qos.check()?;
+        let volume = self.volume_mut(id)?;
+        if let Some(ceiling) = volume.services.qos_ceiling.exceeded_by(qos) {
+            return Err(conflict(format!(
+                "an administrator has limited volume {} to {ceiling}; choose at most that, or ask an administrator",
+                volume.name
+            )));
+        }
+        let changed = std::mem::replace(&mut volume.services.qos, qos) != qos;
+        Ok(self.reply_to_change(changed))
+    }
+
+    pub(super) fn set_qos_ceiling(&mut self, id: VolumeId, change: PartialQos) -> Result<Reply, Refusal> {
+        let services = &mut self.volume_mut(id)?.services;
+        let qos = change.applied_to(services.qos);
+        qos.check()?;
+        let old = services.qos_ceiling;
+        let ceiling = PartialQos {
+            max_iops: change.max_iops.or(old.max_iops),
+            max_bytes_per_second: change.max_bytes_per_second.or(old.max_bytes_per_second),
+            burst_ms: change.burst_ms.or(old.burst_ms),
+            weight: change.weight.or(old.weight),
+        };
+        let changed = qos != services.qos || ceiling != old;
+        services.qos = qos;
+        services.qos_ceiling = ceiling;
+        Ok(self.reply_to_change(changed))
+    }
 }

@@ -6,7 +6,6 @@
 #[cfg(test)]
 mod tests;
 
-use serde::{Deserialize, Serialize};
 use weft_message::{Message, message};
 use weft_proto::band::{DATA_SHARDS_MAX, Geometry, PARITY_SHARDS_MAX};
 use weft_proto::compression::Compression;
@@ -14,10 +13,11 @@ use weft_proto::filter::FilterSpec;
 use weft_proto::id::VolumeId;
 use weft_proto::units::MIB;
 
-use crate::labels::{self, Labels};
+use crate::labels::{self, IN_DOUBT, Labels};
 use crate::map::Volume;
-use crate::replay::OldFeature;
-use crate::{ClusterMap, ClusterState, Feature, Level, Refusal, Reply};
+use crate::{ClusterMap, ClusterState, Refusal, Reply};
+
+pub use crate::map::options::StoredOptions;
 
 /// The settings that a user may choose for a volume. A setting that is not set comes from the volume's source, such as a
 /// snapshot, an image or a backup, or else from its pool.
@@ -45,18 +45,6 @@ pub struct VolumeOptions {
     /// moved from. Otherwise Weft flattens such a clone.
     pub no_flatten: Option<bool>,
     /// Whether the pool sets the volume's whole size aside, so that other volumes cannot take that space.
-    pub guarantee: Option<bool>,
-}
-
-/// How commands, the map, roots and backups store the settings that have no field there. `None` leaves a setting as it is.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct StoredOptions {
-    /// [`VolumeOptions::no_flatten`]. Level 8.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub no_flatten: Option<bool>,
-    /// [`VolumeOptions::guarantee`]. Level 9.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub guarantee: Option<bool>,
 }
 
@@ -89,38 +77,6 @@ impl Derivation {
     /// Returns `value` if this derivation is among those that `keep` the setting.
     fn pass<T: Default>(self, value: T, keep: &[Self]) -> T {
         if keep.contains(&self) { value } else { T::default() }
-    }
-}
-
-impl StoredOptions {
-    /// Returns the level that a cluster needs to store these settings.
-    #[must_use]
-    pub fn level(&self) -> Level {
-        let Self {
-            no_flatten,
-            guarantee,
-        } = self;
-        let levels = [
-            no_flatten.map(|_| OldFeature::Protection.level()),
-            guarantee.map(|_| Feature::Guarantees.level()),
-        ];
-        levels.into_iter().flatten().max().unwrap_or_default()
-    }
-
-    /// Overrides the settings that are set in `chosen`.
-    pub fn overlay(&mut self, chosen: &Self) {
-        let Self {
-            no_flatten,
-            guarantee,
-        } = *chosen;
-        self.no_flatten = no_flatten.or(self.no_flatten);
-        self.guarantee = guarantee.or(self.guarantee);
-    }
-
-    /// Whether no setting is set.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        *self == Self::default()
     }
 }
 
@@ -168,7 +124,7 @@ impl VolumeOptions {
             encrypt: services.is_encrypted(),
             compression: Some(services.compression),
             // A doubt concerns the other copies of this volume, and its label may exceed the limit.
-            labels: labels::changed(&services.labels, &[(labels::IN_DOUBT.to_owned(), None)].into()),
+            labels: labels::changed(&services.labels, &[(IN_DOUBT.to_owned(), None)].into()),
             filters: services.filters.clone(),
             ..Self::from(&services.extra)
         }

@@ -8,42 +8,17 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
 use weft_message::{Reason, message};
-use weft_proto::id::{IncarnationId, NodeId};
+use weft_proto::id::IncarnationId;
 
 use crate::map::{Drive, DriveHome, Node, NodeState};
 use crate::report::Reports;
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply};
 
-/// How long all servers must have been back, so that their agents have registered with each other's drives. Guessed.
-const SETTLE_TIME: Duration = Duration::from_secs(3);
-/// The same while no agent has registered with some drive, which may have failed in the meantime. Guessed.
-const DRIVE_WAIT: Duration = Duration::from_secs(30);
-
-/// A shutdown that has not ended.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Shutdown {
-    /// A node has started again if it has this incarnation, or a later one.
-    pub first_incarnation: IncarnationId,
-    /// The nodes that were down before, and are not waited for.
-    pub absent: BTreeSet<NodeId>,
-}
-
-/// Begins or ends a shutdown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ShutdownCommand {
-    /// Begins a shutdown. During a shutdown it changes nothing, unless all nodes have started again, and must now stop once more.
-    Begin,
-    /// Ends the shutdown.
-    Resume {
-        /// The leader names the [`Shutdown::first_incarnation`] that it has decided on. An operator names none.
-        decided_on: Option<IncarnationId>,
-    },
-}
+pub use crate::command::nodes::ShutdownCommand;
+pub use crate::map::cluster::Shutdown;
 
 impl From<ShutdownCommand> for Command {
     fn from(command: ShutdownCommand) -> Self {
@@ -135,7 +110,7 @@ impl Shutdown {
     }
 
     /// Whether no new incarnation has registered with `drive`, although an agent has tried.
-    fn is_missing(&self, map: &ClusterMap, reports: &Reports, drive: &Drive) -> bool {
+    pub fn is_missing(&self, map: &ClusterMap, reports: &Reports, drive: &Drive) -> bool {
         let is_new = |id: &IncarnationId| *id >= self.first_incarnation && map.is_live(*id);
         let is_wanted = || {
             reports
@@ -143,34 +118,5 @@ impl Shutdown {
                 .any(|report| report.drives.unreachable.contains(&drive.id))
         };
         !drive.registrations.keys().any(is_new) && (!map.registers_on_demand() || is_wanted())
-    }
-}
-
-/// The leader's timer for the end of a shutdown.
-#[derive(Debug, Default)]
-pub(crate) struct Resumption {
-    complete_since: Option<Duration>,
-}
-
-impl Resumption {
-    /// Returns the command that ends `shutdown`, if that is due.
-    pub(crate) fn decide(
-        &mut self,
-        now: Duration,
-        shutdown: &Shutdown,
-        map: &ClusterMap,
-        reports: &Reports,
-    ) -> Option<Command> {
-        let mut up = map.nodes.values().filter(|node| node.state == NodeState::Up);
-        let is_complete = shutdown.awaited_nodes(map).next().is_none()
-            && up.all(|node| reports.get(&node.id).is_some_and(|report| !report.stopping))
-            && shutdown.awaited_targets(map, reports).is_empty();
-        self.complete_since = is_complete.then(|| self.complete_since.unwrap_or(now));
-        let waited = now.saturating_sub(self.complete_since?);
-        let mut in_service = map.drives.values().filter(|drive| map.in_service(drive));
-        let lacks_drive = in_service.any(|drive| shutdown.is_missing(map, reports, drive));
-        let decided_on = Some(shutdown.first_incarnation);
-        (waited >= if lacks_drive { DRIVE_WAIT } else { SETTLE_TIME })
-            .then(|| ShutdownCommand::Resume { decided_on }.into())
     }
 }

@@ -18,6 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use weft_proto::band::ChunkSize;
 
+use crate::defaults::is_default;
+use freed::Freed;
+use zoned::Zoned;
+
 pub(crate) use scanning::Area;
 
 /// MiB of a slab: the largest chunk of a drive without zones.
@@ -35,10 +39,10 @@ pub struct DriveSpace {
     allocated_mib: u64,
     /// What is left to deallocate, once an agent has begun to. Level 7.
     #[serde(skip_serializing_if = "Option::is_none")]
-    freed: Option<freed::Freed>,
+    freed: Option<Freed>,
     /// Level 7.
     #[serde(skip_serializing_if = "Option::is_none")]
-    zoned: Option<zoned::Zoned>,
+    zoned: Option<Zoned>,
     // What follows says where there is room, as the slabs do: each request for bands asks every drive, and a drive of
     // 15 TB has a quarter of a million slabs.
     /// In slabs carved for each size.
@@ -60,9 +64,9 @@ struct Stored {
     slabs: BTreeMap<u32, Slab>,
     allocated_mib: u64,
     #[serde(default)]
-    freed: Option<freed::Freed>,
+    freed: Option<Freed>,
     #[serde(default)]
-    zoned: Option<zoned::Zoned>,
+    zoned: Option<Zoned>,
 }
 
 impl From<Stored> for DriveSpace {
@@ -92,7 +96,7 @@ struct Slab {
     size: ChunkSize,
     taken: u64,
     /// The taken chunks that a root [covers](crate::scan_sets). Level 7.
-    #[serde(default, skip_serializing_if = "crate::map::is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     covered: u64,
 }
 
@@ -158,7 +162,7 @@ impl DriveSpace {
 
     /// Does [`Self::available`], but leaves room for `kept` chunks of 1 MiB. A slab that is carved for larger chunks has
     /// no room for those.
-    pub(crate) fn available_beside(&self, size: ChunkSize, kept: u64) -> u64 {
+    pub fn available_beside(&self, size: ChunkSize, kept: u64) -> u64 {
         let spare = self.available(ChunkSize::Mib1).saturating_sub(kept);
         match size {
             _ if kept == 0 || self.zoned.is_some() => self.available(size),

@@ -6,53 +6,14 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
-
-use serde::{Deserialize, Serialize};
 use weft_proto::id::{IncarnationId, NodeId};
 
-use crate::invariants::Violation;
-use crate::services::format_interval;
+use crate::map::schedules::format_interval;
+use crate::state::Violation;
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid, names};
 
-/// The right of one caller to stop some nodes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StopReservation {
-    /// The caller's name. A reservation without a holder also ends when all its nodes have started again.
-    pub holder: Option<String>,
-    /// The ID of the last request that has taken or renewed the reservation.
-    pub request: u64,
-    /// The reserved nodes, each with its incarnation at the time of that request.
-    pub nodes: BTreeMap<NodeId, Option<IncarnationId>>,
-    /// The duration of the reservation, in seconds.
-    pub seconds: u64,
-    /// The expected end, in seconds since 1970. For display only.
-    pub until: u64,
-    /// The uptime at which the reservation ends. `None` until the next tick starts the period.
-    pub end: Option<u64>,
-}
-
-impl StopReservation {
-    /// The range of [`Self::seconds`].
-    pub const SECONDS: RangeInclusive<u64> = 5..=86_400;
-}
-
-/// A change of the reservation.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "as in `StopReservation`")]
-pub enum StopCommand {
-    /// Takes the reservation, or renews it for the same holder and nodes.
-    Reserve {
-        holder: Option<String>,
-        request: u64,
-        nodes: BTreeSet<NodeId>,
-        seconds: u64,
-        until: u64,
-    },
-    /// Ends the reservation, unless another request has taken or renewed it since.
-    Release { request: u64 },
-}
+pub use crate::command::nodes::StopCommand;
+pub use crate::map::cluster::StopReservation;
 
 impl From<StopCommand> for Command {
     fn from(command: StopCommand) -> Self {
@@ -164,13 +125,6 @@ impl ClusterState {
             Some(_) => return false,
         }
         true
-    }
-}
-
-impl StopReservation {
-    /// Whether this reservation has the same named holder and the same nodes as `earlier`.
-    pub(crate) fn renews(&self, earlier: &Self) -> bool {
-        self.holder.is_some() && self.holder == earlier.holder && self.nodes.keys().eq(earlier.nodes.keys())
     }
 }
 

@@ -3,47 +3,20 @@
 //! A host that still reconnects to a deleted volume keeps its queued writes, and would send them to any subsystem of
 //! that NQN. So an NQN serves one volume only. `docs/design/volume-names.md`.
 
-use std::collections::BTreeSet;
+#[cfg(test)]
+mod tests;
 
-use serde::{Deserialize, Serialize};
 use weft_proto::nqn::Nqn;
 
 use crate::command::NewVolume;
+use crate::map::Volume;
 use crate::replay::OldFeature;
 use crate::{ClusterState, Refusal, invalid};
 
+pub use crate::state::RetiredNqns;
+
 /// Room that a volume's NQN leaves for the suffix of its owner's subsystem.
 const OWNER_SUFFIX_BYTES: usize = ":owner".len();
-
-/// The NQNs of deleted volumes, as 64-bit hashes. A collision only gives a new volume a suffix that it does not need.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct RetiredNqns(BTreeSet<u64>);
-
-impl RetiredNqns {
-    /// Whether no volume has been deleted since the cluster reached level 3.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    /// Whether a deleted volume had this NQN.
-    #[must_use]
-    pub fn contains(&self, subnqn: &Nqn) -> bool {
-        self.0.contains(&fnv1a(subnqn.as_str()))
-    }
-
-    pub(crate) fn insert(&mut self, subnqn: &Nqn) {
-        self.0.insert(fnv1a(subnqn.as_str()));
-    }
-}
-
-/// FNV-1a with 64 bits. The hashes are stored, so the function must never change.
-fn fnv1a(text: &str) -> u64 {
-    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
-    })
-}
 
 /// The proposed NQN, followed by the first 16 hexadecimal digits of the volume's UUID.
 fn with_suffix(new: &NewVolume) -> String {
@@ -53,7 +26,7 @@ fn with_suffix(new: &NewVolume) -> String {
 
 impl NewVolume {
     /// Whether this request has created `volume`, which may have been renamed since.
-    pub(crate) fn has_created(&self, volume: &crate::map::Volume) -> bool {
+    pub(crate) fn has_created(&self, volume: &Volume) -> bool {
         volume.uuid == self.uuid
             && (volume.subnqn == self.subnqn || volume.subnqn.as_str() == with_suffix(self))
     }
@@ -94,6 +67,3 @@ impl ClusterState {
         }
     }
 }
-
-#[cfg(test)]
-mod tests;

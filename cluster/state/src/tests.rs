@@ -1,8 +1,11 @@
 //! Tests of the state: one cluster built by commands, and every invariant after each of them.
 
+mod health;
+mod leader;
 pub(crate) mod led;
 mod level;
 mod ownership;
+mod propose;
 pub(crate) mod random;
 mod rebuild;
 mod scale;
@@ -12,16 +15,20 @@ mod topology;
 
 use std::collections::BTreeSet;
 
+use weft_placement::{DomainLevel, DriveClass};
 use weft_proto::band::{Band, BandPurpose, ChunkSize, Geometry, RootPointer, RootUpdate};
 use weft_proto::id::{
     BandId, ClusterId, DriveId, DriveUuid, Epoch, HostId, IncarnationId, NodeId, PoolId, StripeNumber,
     VolumeId,
 };
 
-use super::command::{BandProposal, Command, NewDrive, NewNode, NewPool, NewVolume, Refusal, Reply};
-use super::invariants::{the_journal_has_every_change, violations, violations_between};
-use super::map::{Cluster, DomainLevel, DriveClass, DriveHome, Presentation, Settings};
-use super::{BandPage, ClusterState};
+use crate::bands::BandPage;
+use crate::command::{BandProposal, NewDrive, NewNode, NewPool, NewVolume};
+use crate::invariants::{violations, violations_between};
+use crate::map::{Cluster, DriveHome, Presentation, Settings};
+use crate::model::protection_is_kept;
+use crate::state::journal::the_journal_has_every_change;
+use crate::{ClusterState, Command, Level, Refusal, Reply};
 
 /// A state whose every step is checked.
 pub(crate) struct Checked {
@@ -36,7 +43,7 @@ impl Checked {
         let reply = self.state.apply(command.clone());
         let mut found = violations(&self.state);
         found.extend(violations_between(&before, &self.state));
-        found.extend(crate::model::protection_is_kept(&before, &self.state, &command));
+        found.extend(protection_is_kept(&before, &self.state, &command));
         found.extend(the_journal_has_every_change(&before, &self.state));
         if matches!(reply, Reply::Refused(_) | Reply::Unchanged) && before != self.state {
             found.push("a refusal changed the state".into());
@@ -61,11 +68,11 @@ impl Checked {
 
     /// Each node with a live incarnation, one drive and a registration on every drive; one pool of `geometry`.
     pub(crate) fn cluster(nodes: u32, drive_mib: u32, geometry: Geometry) -> Self {
-        Self::cluster_at(crate::Level::MAX, nodes, drive_mib, geometry)
+        Self::cluster_at(Level::MAX, nodes, drive_mib, geometry)
     }
 
     /// Like [`Self::cluster`], for a test of the rules of an earlier level.
-    pub(crate) fn cluster_at(level: crate::Level, nodes: u32, drive_mib: u32, geometry: Geometry) -> Self {
+    pub(crate) fn cluster_at(level: Level, nodes: u32, drive_mib: u32, geometry: Geometry) -> Self {
         let mut cluster = Self {
             state: ClusterState::default(),
             next_request: 0,
@@ -105,11 +112,11 @@ impl Checked {
     /// Three nodes with a drive of 256 MiB each, and a volume of 1+1 that node 1 serves, with the band that holds its
     /// root.
     pub(crate) fn serving() -> (Self, VolumeId, Band) {
-        Self::serving_at(crate::Level::MAX)
+        Self::serving_at(Level::MAX)
     }
 
     /// Like [`Self::serving`], for a test of the rules of an earlier level.
-    pub(crate) fn serving_at(level: crate::Level) -> (Self, VolumeId, Band) {
+    pub(crate) fn serving_at(level: Level) -> (Self, VolumeId, Band) {
         let mut cluster = Self::cluster_at(level, 3, 256, geometry(1, 1));
         let volume = cluster.volume("v");
         let band = cluster.serve(volume, 1);
@@ -122,7 +129,7 @@ impl Checked {
             node,
             host_id: HostId([draw as u8; 16]),
             key: draw,
-            max_level: crate::Level::MAX,
+            max_level: Level::MAX,
         }) {
             Reply::Incarnation(id) => id,
             reply => panic!("{reply:?}"),
@@ -249,7 +256,7 @@ pub(crate) fn new_node(index: u32) -> NewNode {
         control_address: format!("127.0.0.1:{}", 1000 + index),
         nvme_address: format!("127.0.0.1:{}", 2000 + index),
         data_dir: 0,
-        max_level: crate::Level::MAX,
+        max_level: Level::MAX,
     }
 }
 

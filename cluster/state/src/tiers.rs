@@ -11,63 +11,17 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
 use weft_proto::band::{Band, Geometry, Tier};
 use weft_proto::id::PoolId;
 
-use crate::map::{Pool, Volume, is_default};
+use crate::map::{Pool, Volume};
 use crate::{ClusterMap, Refusal, invalid};
 
-pub use commands::TierCommand;
-pub use spread::BandSpread;
+pub use crate::command::pools::TierCommand;
+pub use crate::layout::BandSpread;
+pub use crate::map::pool::FastPool;
+pub use crate::map::volume::{Placement, VolumeTiers};
 pub(crate) use spread::spreads_are_current;
-
-/// The fast pool of a pool.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FastPool {
-    /// The fast pool's ID. Its default geometry is the geometry of the fast tier.
-    pub pool: PoolId,
-    /// The operator has accepted that the fast pool survives fewer failures than the volumes would without it.
-    pub may_be_weaker: bool,
-}
-
-/// A pool, and the geometry of one volume's bands in it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Placement {
-    /// The pool.
-    pub pool: PoolId,
-    /// The geometry.
-    pub geometry: Geometry,
-}
-
-/// The pools in which a volume has or will get bands, other than the volume's own pool.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct VolumeTiers {
-    /// The fast tier of the present epoch.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub fast: Option<Placement>,
-    /// The pool that the volume gets with its next epoch.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_pool: Option<PoolId>,
-    /// The volume's pool and geometry before the move that is in progress.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub origin: Option<Placement>,
-    /// Some of the volume's bands are displaced.
-    #[serde(skip_serializing_if = "is_default")]
-    pub is_displaced: bool,
-    /// The volume has been in another pool, whose drives may still have old roots.
-    #[serde(skip_serializing_if = "is_default")]
-    pub was_moved: bool,
-}
-
-impl VolumeTiers {
-    /// Whether the volume may have bands outside its own pool.
-    #[must_use]
-    pub fn is_spread(&self) -> bool {
-        self.fast.is_some() || self.is_displaced
-    }
-}
 
 impl Volume {
     /// Returns the pool and the geometry of the volume's new bands in `tier`, if the volume has that tier.
@@ -114,7 +68,7 @@ impl ClusterMap {
     }
 
     /// Like [`Self::tier`], but returns a refusal for a request for bands if the tier or its pool does not exist.
-    pub(crate) fn granting_pool(&self, volume: &Volume, tier: Tier) -> Result<(&Pool, Geometry), Refusal> {
+    pub fn granting_pool(&self, volume: &Volume, tier: Tier) -> Result<(&Pool, Geometry), Refusal> {
         let placement = volume
             .placement(tier)
             .ok_or_else(|| invalid("tier", "one that the volume has"))?;
@@ -206,7 +160,7 @@ impl ClusterMap {
     }
 
     /// Returns what [`Self::tiers`] will return in the next epoch.
-    pub(crate) fn next_tiers(&self, volume: &Volume) -> impl Iterator<Item = (&Pool, Geometry)> {
+    pub fn next_tiers(&self, volume: &Volume) -> impl Iterator<Item = (&Pool, Geometry)> {
         let placements = [Some(volume.next_placement()), self.next_fast_tier(volume)];
         placements
             .into_iter()
@@ -214,7 +168,7 @@ impl ClusterMap {
     }
 
     /// Whether `pool` has enough drives in service for the narrowest band with the parity of `geometry`.
-    pub(crate) fn takes_writes(&self, pool: &Pool, geometry: Geometry) -> bool {
+    pub fn takes_writes(&self, pool: &Pool, geometry: Geometry) -> bool {
         let m = usize::from(geometry.m);
         let drives = self.installed_drives(pool).filter(|drive| self.in_service(drive));
         // The search stops at m + 1 domains, so it is short in a large cluster.

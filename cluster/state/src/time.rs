@@ -14,14 +14,14 @@ use std::collections::BTreeMap;
 
 use weft_proto::id::NodeId;
 
+use crate::command::replication::ReplicationCommand;
+use crate::command::services::{HoldCommand, ServiceCommand};
 use crate::map::NodeState;
 use crate::report::Reports;
-use crate::services::replication::ReplicationCommand;
-use crate::services::{HoldCommand, ServiceCommand};
 use crate::{ClusterMap, Command};
 
-pub use uptime::Deadlines;
-pub(crate) use uptime::{Ticker, trash_lasts_its_period};
+pub use crate::state::trust::Deadlines;
+pub(crate) use uptime::trash_lasts_its_period;
 
 /// Clocks that differ by more seconds disagree. A report may be on its way for a few.
 pub const SKEW_SECONDS_MAX: u64 = 10;

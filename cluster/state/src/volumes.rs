@@ -7,16 +7,19 @@ use weft_proto::band::{ChunkAddress, ChunkSize, Geometry};
 use weft_proto::id::{Epoch, LayerId, NodeId, VolumeId};
 use weft_proto::units::BLOCK_BYTES;
 
-use super::command::{NewVolume, Refusal, Reply};
-use super::layout::VolumeLayout;
-use super::map::{ClusterMap, Drive, DriveState, Origin, Phase, Pool, Volume};
-use super::pools::check_pool_geometry;
-use super::scrub::ScrubState;
-use super::{ClusterState, invalid, names};
-use crate::map::VOLUMES_MAX;
+use crate::command::NewVolume;
+use crate::constants::VOLUMES_MAX;
+use crate::labels::check;
+use crate::layout::VolumeLayout;
+use crate::map::scrub::ScrubState;
+use crate::map::{Drive, DriveState, Origin, Phase, Pool, Volume};
+use crate::model::record::Services;
 use crate::model::{Kind, Operation};
+use crate::pools::check_pool_geometry;
+use crate::refusal::conflict;
 use crate::replay::OldFeature;
-use crate::services::Services;
+use crate::services::check_new_filters;
+use crate::{ClusterMap, ClusterState, Feature, Refusal, Reply, invalid, names};
 
 impl ClusterMap {
     /// Returns how many columns of `geometry` a new volume can have in `pool`. It is refused unless that is all of them.
@@ -80,7 +83,7 @@ impl ClusterState {
             };
         }
         names::check(self.map.level, "name", &new.name)?;
-        if self.map.volumes.len() >= VOLUMES_MAX && self.map.supports(crate::Feature::VolumeLimit) {
+        if self.map.volumes.len() >= VOLUMES_MAX && self.map.supports(Feature::VolumeLimit) {
             return Err(Refusal::Conflict(message!(
                 "the cluster has {VOLUMES_MAX} volumes, which is the most it can have; delete some, or see `weft trash list`"
             )));
@@ -96,9 +99,9 @@ impl ClusterState {
         let geometry = new.geometry.unwrap_or(pool.geometry);
         let mut services = Services::default();
         services.set_compression(new.compression.unwrap_or(pool.compression));
-        crate::labels::check(&new.labels).map_err(crate::services::conflict)?;
+        check(&new.labels).map_err(conflict)?;
         services.labels.clone_from(&new.labels);
-        crate::services::check_new_filters(&new.filters)?;
+        check_new_filters(&new.filters)?;
         services.filters.clone_from(&new.filters);
         services.extra = new.extra.clone();
         let services = self.map.with_selected_schedules(services);
@@ -408,7 +411,7 @@ impl ClusterState {
 }
 
 /// The refusal that says what would fit: the same m, and as many data shards as there are domains for.
-pub(super) fn too_few_domains(available: usize, geometry: Geometry) -> Refusal {
+pub(crate) fn too_few_domains(available: usize, geometry: Geometry) -> Refusal {
     let available = u32::try_from(available).unwrap_or(u32::MAX);
     let k = u8::try_from(available)
         .unwrap_or(u8::MAX)

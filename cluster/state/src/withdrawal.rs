@@ -6,7 +6,6 @@
 #[cfg(test)]
 mod tests;
 
-use serde::{Deserialize, Serialize};
 use weft_proto::id::{Epoch, MapVersion, VolumeId};
 use weft_proto::nqn::Nqn;
 
@@ -15,14 +14,7 @@ use crate::replay::OldFeature;
 use crate::salvage::node_that_may_run;
 use crate::{ClusterState, Refusal, Reply};
 
-/// The withdrawals that a volume's owner still has to confirm.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Withdrawal {
-    /// The version of the map with the latest withdrawal.
-    pub requested: MapVersion,
-    /// The version up to which the withdrawals are confirmed.
-    pub confirmed: MapVersion,
-}
+pub use crate::map::volume::Withdrawal;
 
 impl Volume {
     /// Whether the withdrawals up to the map's `version` are confirmed.

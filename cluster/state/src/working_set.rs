@@ -6,26 +6,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weft_placement::Domain;
 use weft_proto::band::ChunkSize;
 use weft_proto::id::{DriveId, IncarnationId, NodeId};
 
-use crate::map::{Domain, Drive, DriveCondition, DriveHome, Owner, Pool, Registration};
+use crate::map::{Drive, DriveCondition, DriveHome, Owner, Pool, Registration};
 use crate::replay::OldFeature;
 use crate::rule::Limit;
 use crate::{ClusterMap, ClusterState};
 
+pub use crate::hash::mix;
+
 /// A drive stays in working sets while its share of free space is at least this part of its pool's.
 const FREE_SHARE_MIN: f64 = 0.9;
-
-/// Returns a well mixed number: the finaliser of splitmix64. `apply` uses it, so it must never change.
-#[must_use]
-pub fn mix(seed: u64, key: u64) -> u64 {
-    let mut value =
-        seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ key.wrapping_add(1).wrapping_mul(0xd6e8_feb8_6659_fd93);
-    value = (value ^ value >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    value = (value ^ value >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    value ^ value >> 31
-}
 
 impl Drive {
     /// Whether the registration of `incarnation` is on record.
@@ -35,7 +28,7 @@ impl Drive {
     }
 
     /// Counts the registrants on record, with the cluster's own registration.
-    pub(crate) fn registrants(&self) -> u32 {
+    pub fn registrants(&self) -> u32 {
         let records = self.registrations.values();
         1 + records
             .filter(|record| **record == Registration::Registered)
@@ -118,7 +111,7 @@ impl ClusterMap {
 
 impl ClusterState {
     /// Returns the drives for the next bands of `owner`, whether it has registered with them or not.
-    pub(crate) fn working_set(
+    pub fn working_set(
         &self,
         owner: Owner,
         pool: &Pool,

@@ -13,12 +13,9 @@ use weft_proto::media::Zones;
 use weft_proto::units::format_bytes;
 
 use crate::command::NewDrive;
-use crate::invariants::Violation;
 use crate::map::{Drive, DriveState, Pool, Volume};
+use crate::state::Violation;
 use crate::{ClusterMap, ClusterState, Refusal, invalid};
-
-/// The most bands of one grant in a zoned pool. A relocation needs no more, unless its copies are far narrower.
-pub(crate) const BANDS_PER_GRANT_MAX: u32 = 2;
 
 impl Pool {
     pub(crate) fn needs_fast_pool(&self) -> Refusal {
@@ -137,7 +134,7 @@ impl ClusterMap {
     }
 
     /// Does [`Self::shortage_of_zones`] for the present volumes, if `pool` is zoned and has some.
-    pub(crate) fn zone_shortage(&self, pool: &Pool) -> Option<String> {
+    pub fn zone_shortage(&self, pool: &Pool) -> Option<String> {
         (pool.is_zoned && self.users_of(pool).next().is_some())
             .then(|| self.shortage_of_zones(pool, &Vec::from_iter(self.zoned_geometries(None))))?
     }
@@ -167,7 +164,7 @@ impl ClusterMap {
 
 impl ClusterState {
     /// Returns a drive in service of `pool` that has a free chunk, and cannot open it now.
-    pub(crate) fn drive_out_of_zones(&self, pool: &Pool) -> Option<DriveId> {
+    pub fn drive_out_of_zones(&self, pool: &Pool) -> Option<DriveId> {
         let size = self.map.zoned_chunk_size(pool)?;
         let mut drives = self
             .map

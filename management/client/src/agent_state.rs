@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
+use weft_health::ClusterHealth;
 use weft_proto::grpc::admin::StateParts;
 use weft_proto::id::{DriveId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_state::Level;
-use weft_state::health::ClusterHealth;
 
 /// The [`AgentState::state`] of an agent that has neither created nor joined a cluster. Part of the admin protocol.
 pub const IN_NO_CLUSTER: &str = "in no cluster";

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_health::{ClusterHealth, TierStatus};
 use weft_message::message;
 use weft_metadata::Status;
 use weft_proto::band::{BandPurpose, Geometry};
 use weft_proto::id::ClusterId;
 use weft_state::ClusterMap;
 use weft_state::capacity::PoolCapacity;
-use weft_state::health::{ClusterHealth, TierStatus};
 use weft_state::map::{Cluster, DomainLevel, Pool};
 use weft_state::model::Operation;
 use weft_state::redundancy::VolumeHealth;
@@ -121,7 +121,7 @@ pub struct PoolStatus {
     pub tiers: Option<PoolTiers>,
     /// The savings from de-duplication, if the pool uses it.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub dedup: Option<weft_state::health::Savings>,
+    pub dedup: Option<weft_health::Savings>,
 }
 
 /// How full a pool's two tiers are, and the bytes written to them. Each volume's writes count since its owner opened it.

@@ -4,10 +4,10 @@ mod estimate;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_health::{ClusterHealth, Savings};
 use weft_message::message;
 use weft_proto::space::Admission;
 use weft_state::ClusterMap;
-use weft_state::health::{ClusterHealth, Savings};
 use weft_state::map::{Pool, Volume};
 use weft_state::redundancy::VolumeHealth;
 use weft_state::services::DedupCommand;

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::Serialize;
+use weft_health::{ClusterHealth, Code};
 use weft_message::message;
 use weft_metadata::Status;
 use weft_proto::id::DriveId;
 use weft_state::healing::HealCommand;
-use weft_state::health::{ClusterHealth, Code};
 use weft_state::map::{Drive, DriveHome, Node, Origin};
 use weft_state::{ClusterMap, Command};
 

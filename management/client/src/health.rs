@@ -6,9 +6,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_health::{Check, ClusterHealth, Code, HealthStatus, Severity, Tolerance};
 use weft_message::{Message, message};
 use weft_proto::id::VolumeId;
-use weft_state::health::{Check, ClusterHealth, Code, HealthStatus, Severity, Tolerance};
 use weft_state::redundancy::VolumeHealth;
 use weft_state::{ClusterMap, Level, Scope};
 

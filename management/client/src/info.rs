@@ -4,13 +4,13 @@
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_health::{ClusterHealth, Tolerance};
 use weft_metadata::Status;
 use weft_proto::band::{DriveClass, Geometry};
 use weft_proto::fabrics::TransportType;
 use weft_proto::id::{DriveId, DriveUuid, HostId, NodeId, PoolId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
-use weft_state::health::{ClusterHealth, Tolerance};
 use weft_state::map::{DomainLevel, Drive, DriveHome, Node, NodeState, Pool, Volume};
 use weft_state::model::Operation;
 use weft_state::redundancy::VolumeHealth;

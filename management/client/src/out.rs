@@ -2,6 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_health::missing_spare;
 use weft_state::healing::HealCommand;
 use weft_state::map::Origin;
 use weft_state::{ClusterMap, Command};
@@ -50,7 +51,7 @@ impl Client {
         let found = target.resolve(&map)?;
         let commands = vec![set_out(&found, true)];
         Ok(Marked {
-            blocked: map.missing_spare(&found.drives).map(String::from),
+            blocked: missing_spare(&map, &found.drives).map(String::from),
             ..Marked::new(&map, &found, self.propose_all(commands).await?)
         })
     }

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
+use weft_health::ClusterHealth;
 use weft_proto::grpc::admin::StateParts;
 use weft_proto::id::NodeId;
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
-use weft_state::health::ClusterHealth;
 use weft_state::map::{Node, Phase, Volume};
 use weft_state::redundancy::VolumeHealth;
 

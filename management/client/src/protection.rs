@@ -2,7 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::Serialize;
-use weft_state::health::ClusterHealth;
+use weft_health::ClusterHealth;
 use weft_state::map::Volume;
 use weft_state::model::{Cause, Closing, Gap, Protection, SourceRole, Strength};
 use weft_state::redundancy::VolumeHealth;

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_health::missing_spare;
+use weft_health::{ClusterHealth, Code, VolumeStatus};
 use weft_metadata::Status;
 use weft_state::ClusterMap;
-use weft_state::health::{ClusterHealth, Code, VolumeStatus};
 use weft_state::map::{Drive, DriveCondition, DriveHome, Node, Volume};
 use weft_state::redundancy::VolumeHealth;
 use weft_state::report::Blocked;
@@ -162,7 +163,7 @@ fn delay(map: &ClusterMap, awaited: &[&Drive]) -> Option<String> {
     };
     let names = format_names(&Vec::from_iter(awaited.iter().map(|drive| drive.name.as_str())));
     let is_planned = map.shutdown.is_some() || node.is_some_and(|node| node.maintenance_until.is_some());
-    Some(match map.missing_spare(awaited) {
+    Some(match missing_spare(map, awaited) {
         Some(_) if is_planned => format!("waiting for {names} to return: {start}"),
         Some(spare) => format!("waiting for {names} to return; for a rebuild, {spare}"),
         None => format!("waiting for {names} to return: {start}; `{command}` starts the rebuild now"),

@@ -1,5 +1,6 @@
 //! Error messages for the metadata service's refusals, with names in place of IDs and with the way out.
 
+use weft_health::missing_spare;
 use weft_message::{Message, Reason, message};
 use weft_proto::band::Geometry;
 use weft_state::ClusterMap;
@@ -149,7 +150,7 @@ fn how_to_empty(map: &ClusterMap, noun: &str, name: &str, drives: &[&Drive], wor
             "if it will not return, run `weft {noun} out {name}` and wait for the rebuild with `weft rebuild watch`"
         )
     };
-    match map.missing_spare(drives) {
+    match missing_spare(map, drives) {
         Some(spare) => message!("{spare}; then {step}"),
         None => step,
     }

@@ -10,13 +10,13 @@ use std::path::Path;
 use futures_util::FutureExt as _;
 use serde::Serialize;
 use serde_json::{Value, json};
+use weft_health::ClusterHealth;
 use weft_metadata::Status;
 use weft_proto::band::{BandPurpose, Geometry};
 use weft_proto::id::{DriveId, NodeId, PoolId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
 use weft_state::command::Refusal;
-use weft_state::health::ClusterHealth;
 use weft_state::map::DomainLevel;
 
 use super::*;

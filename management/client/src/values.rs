@@ -2,10 +2,10 @@
 //!
 //! Front ends depend on this crate alone, so this module is all that they see of the cluster's state.
 
+pub use weft_health::HealthStatus;
 pub use weft_state::admission::RebuildRoom;
 pub use weft_state::events::EVENTS_MAX;
 pub use weft_state::healing::PolicySetting;
-pub use weft_state::health::HealthStatus;
 pub use weft_state::hosts::{CSI_PREFIX, NETWORKS_MAX, Network};
 pub use weft_state::labels::{self, Selector};
 pub use weft_state::map::{DomainLevel, DriveState, NodeState};

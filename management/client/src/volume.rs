@@ -5,11 +5,11 @@ use std::fmt;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_health::ClusterHealth;
 use weft_message::{Reason, message};
 use weft_metadata::client::ClientError;
 use weft_proto::nqn::Nqn;
 use weft_state::command::{NewVolume, Refusal};
-use weft_state::health::ClusterHealth;
 use weft_state::hosts::HostKind;
 use weft_state::labels::Selector;
 use weft_state::map::{Phase, Presentation, Volume};

@@ -10,11 +10,11 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use weft_leader::HEARTBEAT;
 use weft_proto::grpc::metadata as grpc;
 use weft_proto::id::IncarnationId;
 use weft_state::Level;
 use weft_state::healing::SILENCE;
-use weft_state::leader::HEARTBEAT;
 
 use super::{MetadataClient, PAUSE, Stub, stub};
 

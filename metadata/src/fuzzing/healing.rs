@@ -3,6 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use weft_health::{RaftView, assess};
+use weft_leader::drives::DrivePolicy;
+use weft_leader::owners::OwnerPolicy;
 use weft_proto::band::Geometry;
 use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, PoolId, VolumeId};
 use weft_state::admission::SpaceCommand;
@@ -10,9 +13,6 @@ use weft_state::events::Cause;
 use weft_state::events::{Actor, MoveCause, Observation, Stamp, VolumeCondition};
 use weft_state::fitness::FitnessCommand;
 use weft_state::healing::{HealCommand, PolicySetting, QuarantinedChunk};
-use weft_state::health::{RaftView, assess};
-use weft_state::leader::drives::DrivePolicy;
-use weft_state::leader::owners::OwnerPolicy;
 use weft_state::map::{DriveCondition, Origin};
 use weft_state::report::{AgentReport, Reports, VolumeReport, collect_host_commands};
 use weft_state::rule::PlacementCommand;

@@ -10,9 +10,9 @@ use openraft::{Instant as _, ReadPolicy};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
+use weft_leader::{Decisions, LeaderCore};
 use weft_proto::id::{IncarnationId, NodeId};
 use weft_state::events::Stamp;
-use weft_state::leader::{Decisions, LeaderCore};
 use weft_state::map::node_of;
 use weft_state::{Level, Reply};
 

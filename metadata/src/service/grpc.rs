@@ -12,15 +12,16 @@ use openraft::{Instant as _, RaftMetrics, ReadPolicy};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status as GrpcStatus, Streaming};
+use weft_health::voters::SYNC_MAX;
+use weft_leader::propose;
 use weft_message::message;
 use weft_proto::grpc::metadata as grpc;
 use weft_proto::id::IncarnationId;
 use weft_security::unix_now;
 use weft_state::events::Observation;
-use weft_state::health::voters::SYNC_MAX;
 use weft_state::map::node_of;
 use weft_state::report::AgentReport;
-use weft_state::{ClusterState, Command, Level, Refusal, Reply, Scope, propose};
+use weft_state::{ClusterState, Command, Level, Refusal, Reply, Scope};
 
 use super::addresses::Addresses;
 use super::driver::Event;

@@ -15,9 +15,9 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{BasicNode, ChangeMembers, Instant as _, RaftMetrics};
 use tokio::time::Instant;
+use weft_health::voters::{ENTRIES_BEHIND_MAX, Impairment, SYNC_MAX};
+use weft_leader::HEARTBEAT;
 use weft_proto::id::NodeId;
-use weft_state::health::voters::{ENTRIES_BEHIND_MAX, Impairment, SYNC_MAX};
-use weft_state::leader::HEARTBEAT;
 use weft_state::map::node_of;
 
 use super::driver::{Driver, Leadership};

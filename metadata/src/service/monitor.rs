@@ -6,8 +6,8 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics};
 use tokio::time::Instant;
+use weft_health::{ClusterHealth, assess, assess_scope};
 use weft_security::unix_now;
-use weft_state::health::{ClusterHealth, assess, assess_scope};
 use weft_state::{ClusterState, Scope};
 
 use super::RaftGroup;

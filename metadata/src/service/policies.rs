@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
+use weft_leader::drives::{DECISION_INTERVAL, DrivePolicy};
+use weft_leader::owners::{Move, OwnerPolicy};
 use weft_security::unix_now;
 use weft_state::events::{EVENTS_MAX, MoveCause, Observation, Stamp};
-use weft_state::leader::drives::{DECISION_INTERVAL, DrivePolicy};
-use weft_state::leader::owners::{Move, OwnerPolicy};
 use weft_state::map::node_of;
 use weft_state::time::Clocks;
 use weft_state::{ClusterMap, Command, Reply};

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, Interval, MissedTickBehavior};
-use weft_state::leader::HEARTBEAT;
+use weft_leader::HEARTBEAT;
 
 /// Moments [`HEARTBEAT`] apart.
 #[derive(Clone, Copy, Debug)]

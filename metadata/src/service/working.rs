@@ -6,9 +6,9 @@ use std::time::Duration;
 use openraft::RaftMetrics;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
+use weft_health::RaftView;
+use weft_health::voters::{Impairment, SYNC_MAX, impairment};
 use weft_proto::id::NodeId;
-use weft_state::health::RaftView;
-use weft_state::health::voters::{Impairment, SYNC_MAX, impairment};
 use weft_state::map::{Node, node_of};
 use weft_state::{ClusterMap, Command};
 

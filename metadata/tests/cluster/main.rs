@@ -34,13 +34,13 @@ use weft_proto::band::{BandPurpose, ChunkSize, Geometry, RootPointer, RootUpdate
 use weft_proto::id::{
     ClusterId, DriveUuid, Epoch, HostId, IncarnationId, NodeId, PoolId, StripeNumber, VolumeId,
 };
+use weft_state::command::BandRequest;
 use weft_state::command::{Command, NewDrive, NewNode, NewPool, NewVolume, Reply};
 use weft_state::map::member;
 use weft_state::map::{
     Cluster as ClusterIdentity, ClusterMap, DomainLevel, DriveClass, DriveHome, NodeState, Phase,
     Presentation, Settings,
 };
-use weft_state::propose::BandRequest;
 use weft_state::{ClusterState, Refusal};
 
 const TIMEOUT: Duration = Duration::from_secs(60);

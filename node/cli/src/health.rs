@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use weft_client::{AgentHealth, HealthReport, format_count};
-use weft_state::health::{CheckGroup, Code, HealthStatus, Severity};
+use weft_health::{CheckGroup, Code, HealthStatus, Severity};
 use weft_state::redundancy::VolumeHealth;
 
 use super::{Failure, Result, Session};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use tokio::time::Instant;
 use weft_client::{RebuildStatus, format_bytes, format_duration};
-use weft_state::health::{Code, Severity};
+use weft_health::{Code, Severity};
 
 use super::values::parse_duration;
 use super::wait::{Progress, Wait};

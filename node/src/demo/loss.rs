@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use weft_client::{format_bytes, view};
+use weft_health::VolumeStatus;
 use weft_metadata::MetadataClient;
 use weft_proto::id::DriveId;
 use weft_proto::units::MIB;
-use weft_state::health::VolumeStatus;
 use weft_state::map::DriveHome;
 use weft_state::redundancy::VolumeHealth;
 use weft_state::report::{Blocked, REPORT_LIFETIME};

@@ -1,9 +1,9 @@
 //! Who gets a volume in a secure cluster: the names of guests, the secrets of adapters, and what a volume operator may do.
 
 use serde_json::{Value, json};
+use weft_health::Code;
 use weft_initiator::{ConnectError, Controller};
 use weft_node::local_cluster::{Adapter, Agents};
-use weft_state::health::Code;
 
 use crate::adapter::{usable_paths, with_guest};
 use crate::advice::Advice;

@@ -14,8 +14,8 @@ use std::process::{Command, Output};
 
 use serde::Deserialize;
 use serde_json::Value;
+use weft_health::{Check, Code};
 use weft_node::local_cluster::Agents;
-use weft_state::health::{Check, Code};
 
 use crate::common::binary;
 

@@ -5,9 +5,9 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
+use weft_health::Code;
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
-use weft_state::health::Code;
 
 use crate::advice::Advice;
 use crate::common::{self, cluster, connect_by, expect_chunk, folder, on_host, volume_with, write_chunk};

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use weft_state::health::Code;
+use weft_health::Code;
 
 use crate::common::binary;
 

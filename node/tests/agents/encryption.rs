@@ -5,8 +5,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use serde_json::json;
+use weft_health::Code;
 use weft_node::local_cluster::Agents;
-use weft_state::health::Code;
 
 use crate::advice::Advice;
 use crate::common::{agents, attach, expect_refusal, folder, pattern, run, volume_with, write_keys};

@@ -4,9 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
+use weft_health::Code;
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
-use weft_state::health::Code;
 
 use crate::advice::Advice;
 use crate::common::{

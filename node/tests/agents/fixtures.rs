@@ -7,9 +7,9 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::time::Duration;
 
+use weft_health::Code;
 use weft_node::local_cluster::Agents;
 use weft_state::Level;
-use weft_state::health::Code;
 
 use crate::advice::Advice;
 use crate::common::{binary, folder, on_host, run};

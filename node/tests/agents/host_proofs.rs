@@ -6,10 +6,10 @@ use std::rc::Rc;
 
 use serde_json::json;
 use weft_auth::Keys;
+use weft_health::Code;
 use weft_initiator::{ConnectError, Controller, discover};
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
-use weft_state::health::Code;
 
 use crate::advice::Advice;
 use crate::common::{

@@ -6,10 +6,10 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use weft_client::adapter_protocol::{self as protocol, ALPN, ManagementRequest, Reply, Request};
+use weft_health::Code;
 use weft_node::config::ApiConfig;
 use weft_node::local_cluster::{Adapter, Agents};
 use weft_security::{Credential, Identity, server_name};
-use weft_state::health::Code;
 
 use crate::adapter::with_guest;
 use crate::advice::Advice;

@@ -8,9 +8,9 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::{Value, json};
+use weft_health::Code;
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
-use weft_state::health::Code;
 
 use crate::advice::Advice;
 use crate::common::{binary, cluster, connect, expect_chunk, folder, on_host, volume_with, write_chunk};

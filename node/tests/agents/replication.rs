@@ -4,10 +4,10 @@ use std::fs;
 use std::path::Path;
 
 use weft_client::{ByteRange, Client, CredentialStore};
+use weft_health::Code;
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
 use weft_proto::units::LbaRange;
-use weft_state::health::Code;
 use weft_state::services::replication::{NewReplica, ReplicationCommand};
 
 use crate::advice::Advice;

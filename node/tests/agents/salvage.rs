@@ -4,10 +4,10 @@ use std::rc::Rc;
 
 use serde_json::Value;
 use weft_block::{BlockError, Device};
+use weft_health::Code;
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
 use weft_proto::units::{Lba, LbaRange};
-use weft_state::health::Code;
 
 use crate::advice::Advice;
 use crate::common::{

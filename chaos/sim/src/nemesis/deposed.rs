@@ -11,10 +11,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use weft_leader::HEARTBEAT;
 use weft_proto::id::NodeId;
 use weft_proto::units::{Lba, LbaRange};
 use weft_state::healing::SILENCE;
-use weft_state::leader::HEARTBEAT;
 use weft_volume::testing::rng::Rng;
 
 use super::Nemesis;

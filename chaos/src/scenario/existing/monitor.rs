@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use weft_client::view;
+use weft_health::ClusterHealth;
 use weft_state::ClusterMap;
-use weft_state::health::ClusterHealth;
 use weft_state::redundancy::VolumeHealth;
 
 use crate::scenario::figures::{Figure, Round, milliseconds};

@@ -17,15 +17,16 @@ use weft_incarnation::metadata::{Metadata, MetadataError, ReplyFuture};
 use weft_incarnation::ownership::{Observer, Ownership, Parts};
 use weft_incarnation::published::Published;
 use weft_incarnation::transport::{DriveTransport, FenceError, ReservationKey, ReservationReport};
+use weft_leader::propose::propose_bands;
 use weft_proto::band::{Band, EpochGrant, Geometry, Replacement};
 use weft_proto::id::{ClusterId, DriveId, DriveUuid, Epoch, HostId, IncarnationId, NodeId, PoolId, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba};
+use weft_state::command::BandRequest;
 use weft_state::command::{NewDrive, NewNode, NewPool, NewVolume, ReplacementRequest};
 use weft_state::map::{
     Cluster, ClusterMap, DomainLevel, DriveClass, DriveHome, DriveState, Owner, Presentation, Registration,
     Settings as ClusterSettings,
 };
-use weft_state::propose::{BandRequest, propose_bands};
 use weft_state::{BandPage, ClusterState, Command, Reply};
 use weft_volume::engine::Engine;
 use weft_volume::seams::Env;

@@ -1,13 +1,13 @@
 //! How much of a pool's free space a band, a replacement chunk or a new volume may take.
 
 use weft_message::{Reason, message};
-use weft_proto::band::{BandPurpose, ChunkSize, Geometry, Tier};
+use weft_proto::band::{BandPurpose, ChunkSize, Geometry};
 use weft_proto::id::DriveId;
 use weft_proto::units::{MIB, format_bytes};
 
-use super::{FILL_ADMITTED, Reserve};
-use crate::map::{Phase, Pool, Volume};
-use crate::propose::{BandRequest, propose_bands};
+use super::ledger::Reserve;
+use crate::constants::{FILL_ADMITTED, FILL_BY_COPIES};
+use crate::map::{Pool, Volume};
 use crate::replay::OldFeature;
 use crate::reserve::PoolSpace;
 use crate::{ClusterState, Refusal};
@@ -28,9 +28,10 @@ pub fn bands_max(geometry: Geometry) -> u64 {
 }
 
 /// The space that one request for bands may take.
-pub(crate) struct Budget {
+pub struct Budget {
     space: PoolSpace,
-    pub(crate) available_mib: u64,
+    /// The raw space that the bands may take.
+    pub available_mib: u64,
     /// `None` below level 7.
     reserve: Option<Reserve>,
     /// It may use the room for takeovers.
@@ -45,7 +46,7 @@ pub(crate) struct Budget {
 impl Budget {
     /// Returns the chunk sizes to try for a request of `wanted`, best first. The last is for a pool whose free space is
     /// all in slabs of 8 MiB chunks.
-    pub(crate) fn sizes(&self, wanted: ChunkSize) -> Vec<ChunkSize> {
+    pub fn sizes(&self, wanted: ChunkSize) -> Vec<ChunkSize> {
         let Some(reserve) = self.reserve.filter(|_| self.zoned_size.is_none()) else {
             return vec![self.zoned_size.unwrap_or(wanted)];
         };
@@ -66,7 +67,7 @@ impl Budget {
 
     /// Returns the chunks of 1 MiB to leave on a drive of `capacity_mib`. Each drive keeps its share of the room for
     /// takeovers, so that neither an outage nor larger chunks can take all of it.
-    pub(crate) fn kept_on(&self, capacity_mib: u64, size: ChunkSize) -> u64 {
+    pub fn kept_on(&self, capacity_mib: u64, size: ChunkSize) -> u64 {
         let reserve = self
             .reserve
             .filter(|_| !(self.is_last_resort && size == ChunkSize::Mib1));
@@ -75,18 +76,21 @@ impl Budget {
         })
     }
 
-    pub(crate) fn has_room_for_band(&self) -> bool {
+    /// Whether a band of the smallest chunks fits.
+    pub fn has_room_for_band(&self) -> bool {
         self.reserve
             .is_some_and(|reserve| self.available_mib >= reserve.band_mib)
     }
 
-    pub(crate) fn no_space(&self) -> Refusal {
+    /// Returns the refusal for a band that does not fit.
+    pub fn no_space(&self) -> Refusal {
         self.space.no_space()
     }
 }
 
 impl ClusterState {
-    pub(crate) fn budget(&self, volume: &Volume, pool: &Pool, purpose: BandPurpose) -> Budget {
+    /// Returns what bands of `volume` for `purpose` may take of `pool`.
+    pub fn budget(&self, volume: &Volume, pool: &Pool, purpose: BandPurpose) -> Budget {
         let empty = Default::default();
         let layout = self.layouts.get(&volume.id).unwrap_or(&empty);
         if !self.map.has(OldFeature::SpaceAccounting) {
@@ -165,23 +169,6 @@ impl ClusterState {
         }
     }
 
-    /// Whether `volume` is being taken over, and its pool has no band for the new epoch's first root.
-    #[must_use]
-    pub fn takeover_lacks_space(&self, volume: &Volume) -> bool {
-        let request = BandRequest {
-            volume: volume.id,
-            epoch: volume.epoch,
-            request: 0,
-            purpose: BandPurpose::Internal,
-            tier: Tier::Capacity,
-            chunk_size: ChunkSize::Mib1,
-            count: 1,
-            patient: false,
-        };
-        matches!(volume.phase, Phase::Recovering { .. })
-            && matches!(propose_bands(self, &request), Err(Refusal::NoSpace { .. }))
-    }
-
     /// Checks that a chunk on `source` may be replaced by one on `target`. A rebuild that cannot finish stops before hosts
     /// would notice it.
     pub(crate) fn check_room_for_chunk(
@@ -205,7 +192,7 @@ impl ClusterState {
                 live_bytes / MIB * 100 / FILL_ADMITTED + reserve.overhead_mib() <= ledger.reach_mib;
             let kept_mib = if frees_source {
                 reserve.takeover_mib
-            } else if can_finish || ledger.has_room(live_bytes, super::FILL_BY_COPIES, 0) {
+            } else if can_finish || ledger.has_room(live_bytes, FILL_BY_COPIES, 0) {
                 reserve.internal_mib
             } else {
                 ledger.free_mib

@@ -1,66 +1,10 @@
 //! The commands that change how a pool's space is used.
 
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use weft_proto::id::{BandId, Epoch, PoolId, VolumeId};
-use weft_proto::space::Stall;
 
+use crate::command::pools::SpaceCommand;
 use crate::map::{Phase, Pool};
 use crate::{ClusterState, Command, Refusal, Reply, invalid};
-
-/// The loss after which a pool's data should still fit. Hosts may use that room, and health then warns.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum RebuildRoom {
-    /// That of the largest failure domain.
-    #[default]
-    Domain,
-    /// That of the largest drive.
-    Drive,
-    /// None.
-    None,
-}
-
-impl RebuildRoom {
-    /// Each value with its name.
-    pub const ALL: [(&str, Self); 3] = [
-        ("domain", Self::Domain),
-        ("drive", Self::Drive),
-        ("none", Self::None),
-    ];
-
-    pub(crate) fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
-}
-
-impl std::fmt::Display for RebuildRoom {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(Self::ALL[*self as usize].0)
-    }
-}
-
-/// A change to the use of a pool's space.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(
-    missing_docs,
-    reason = "fields are documented where their names do not say it all"
-)]
-pub enum SpaceCommand {
-    /// Sets [`Pool::quota_bytes`]. A quota below the stored data deletes nothing.
-    SetQuota { pool: PoolId, bytes: u64 },
-    /// Sets [`Pool::rebuild_room`].
-    SetRebuildRoom { pool: PoolId, room: RebuildRoom },
-    /// Records whether hosts wait for bands. The leader proposes it.
-    SetStall { pool: PoolId, stall: Stall },
-    /// Frees bands of earlier epochs in which a new owner has found nothing, because the pool has no band for its first
-    /// root. If they are all the volume's bands, the volume is empty and starts again without a root.
-    ReleaseBands {
-        volume: VolumeId,
-        epoch: Epoch,
-        bands: Vec<BandId>,
-    },
-}
 
 impl From<SpaceCommand> for Command {
     fn from(command: SpaceCommand) -> Self {

@@ -6,12 +6,14 @@ use weft_proto::nqn::Nqn;
 use weft_proto::space::{Admission, Pressure};
 use weft_proto::units::{MIB, format_bytes};
 
+use super::ledger::Ledger;
 use super::pressure::closed;
-use super::{FILL_ADMITTED, FILL_BY_COPIES, FILL_GUARANTEED, Ledger, UsageSums};
+use crate::command::services::ServiceCommand;
+use crate::constants::{FILL_ADMITTED, FILL_BY_COPIES, FILL_GUARANTEED};
+use crate::layout::usage::UsageSums;
 use crate::map::{Pool, Volume};
 use crate::model::Operation;
-use crate::services::Purpose;
-use crate::services::ServiceCommand;
+use crate::model::purpose::Purpose;
 use crate::{ClusterMap, ClusterState, Command, Refusal};
 
 impl Volume {
@@ -151,7 +153,7 @@ impl ClusterState {
     }
 
     /// Whether `pool` still has the room that it has set aside. It may have lost drives since.
-    pub(crate) fn holds_guarantees(&self, pool: &Pool) -> bool {
+    pub fn holds_guarantees(&self, pool: &Pool) -> bool {
         let ledger = self.ledger(pool);
         let usage = &ledger.volumes.usage;
         let aside_mib = usage.guaranteed_mib(FILL_GUARANTEED);
@@ -159,7 +161,7 @@ impl ClusterState {
     }
 
     /// Whether `command` is anything but a snapshot that [`Self::check_guarantees_for_snapshot`] would refuse.
-    pub(crate) fn keeps_guarantees(&self, command: &Command) -> bool {
+    pub fn keeps_guarantees(&self, command: &Command) -> bool {
         let Command::Service(ServiceCommand::CreateSnapshot(new)) = command else {
             return true;
         };

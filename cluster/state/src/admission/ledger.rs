@@ -4,12 +4,13 @@ use std::cmp::Reverse;
 
 use weft_proto::band::ChunkSize;
 
-use crate::constants::Constants;
+use crate::constants::{COMPRESSED_MAP_FACTOR, Constants};
+use crate::layout::usage::needed_mib;
 use crate::map::Pool;
 use crate::replay::OldFeature;
-use crate::reserve::{COMPRESSED_MAP_FACTOR, granted_mib};
+use crate::reserve::granted_mib;
 use crate::rule::Limit;
-use crate::sums::VolumeSums;
+use crate::state::sums::VolumeSums;
 use crate::{ClusterMap, ClusterState};
 
 /// Bands of each volume that compaction cannot reclaim: the open one of each stream.
@@ -182,13 +183,6 @@ impl Ledger {
         let wanted_mib = self.reserve.overhead_mib() + usage.inbound_mib(fill) + extra_mib;
         self.reach_mib == 0 || self.reach(room_in(&self.columns, live, fill)) > wanted_mib
     }
-}
-
-/// Returns the space that `taken_mib` of bands need at `fill` percent, if the fraction `live` of them is live.
-pub(super) fn needed_mib(taken_mib: u64, live: (u64, u64), fill: u64) -> u64 {
-    let needed =
-        u128::from(taken_mib) * u128::from(live.0) * 100 / (u128::from(live.1.max(1)) * u128::from(fill));
-    u64::try_from(needed).unwrap_or(u64::MAX)
 }
 
 /// Returns the space that each of `columns` has left after compaction. Garbage is taken to be spread as the bands are.

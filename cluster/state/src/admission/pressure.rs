@@ -4,7 +4,9 @@
 use weft_proto::space::{Admission, Pressure, Stall};
 use weft_proto::units::MIB;
 
-use super::{FILL_ADMITTED, FILL_BY_COPIES, KEPT_FOR_HOSTS_DIVISOR, Ledger, guarantees};
+use super::guarantees;
+use super::ledger::Ledger;
+use crate::constants::{FILL_ADMITTED, FILL_BY_COPIES, KEPT_FOR_HOSTS_DIVISOR};
 use crate::map::Pool;
 use crate::replay::OldFeature;
 use crate::{ClusterMap, ClusterState};

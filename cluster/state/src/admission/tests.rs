@@ -1,21 +1,25 @@
 //! Pools that fill up, with owners that publish their usage.
 
+use weft_placement::{DomainLevel, DriveClass};
 use weft_proto::band::{BandPurpose, ChunkSize};
 use weft_proto::id::{DriveId, DriveUuid, IncarnationId, NodeId, PoolId, VolumeId};
 use weft_proto::space::{Admission, SpaceUsage};
 use weft_proto::units::MIB;
 
-use super::*;
 use crate::capacity::{Forecast, PoolCapacity};
+use crate::command::BandRequest;
+use crate::command::pools::{SpaceCommand, TierCommand};
+use crate::command::services::{NewSnapshot, ServiceCommand};
 use crate::command::{NewDrive, NewPool, NewVolume};
-use crate::map::{DomainLevel, DriveClass, DriveHome};
-use crate::propose::{BandRequest, propose_bands};
+use crate::leader::propose::propose_bands;
+use crate::leader::propose::takeover_lacks_space;
+use crate::map::options::StoredOptions;
+use crate::map::pool::FastPool;
+use crate::map::{DriveHome, DriveState};
+use crate::model::purpose::Purpose;
 use crate::report::Reports;
-use crate::services::{NewSnapshot, ServiceCommand};
-use crate::settings::StoredOptions;
 use crate::tests::{Checked, geometry, new_volume};
-use crate::tiers::{FastPool, TierCommand};
-use crate::{Command, Level, Reply};
+use crate::{Command, Level, Refusal, Reply};
 
 const POOL: PoolId = PoolId(1);
 
@@ -310,7 +314,7 @@ fn a_takeover_lacks_space_while_the_pool_has_no_band() {
     while pool.grant(other, BandPurpose::Internal) {}
     let lacks_space = |pool: &Pool| {
         let state = &pool.0.state;
-        state.takeover_lacks_space(&state.map.volumes[&waiting])
+        takeover_lacks_space(state, &state.map.volumes[&waiting])
     };
     assert!(!lacks_space(&pool), "the volume is served");
     pool.0.start(NodeId(1));
@@ -468,7 +472,7 @@ fn a_guaranteed_volume_gets_no_snapshot_while_the_room_is_unknown() {
     pool.guarantee(kept, true);
     pool.fill_one(kept, 64 * MIB);
     for drive in [1, 2].map(DriveId) {
-        let state = crate::map::DriveState::Failed;
+        let state = DriveState::Failed;
         pool.0.accept(Command::SetDriveState { drive, state });
     }
     assert!(is_refused(&pool.snapshot(kept, 1), "no room for a snapshot"));
@@ -483,15 +487,12 @@ fn a_drain_leaves_room_for_guarantees_and_lost_drives_may_not() {
     assert_eq!(pool.0.state.check_drain(&drained), Ok(()));
     assert_eq!(pool.guarantee(VolumeId(1), true), Reply::Applied);
     let refusal = pool.0.state.check_drain(&drained);
-    assert!(
-        matches!(refusal, Err(crate::Refusal::WouldNotFit { .. })),
-        "{refusal:?}"
-    );
+    assert!(matches!(refusal, Err(Refusal::WouldNotFit { .. })), "{refusal:?}");
 
     let holds = |pool: &Pool| pool.0.state.holds_guarantees(&pool.0.state.map.pools[&POOL]);
     assert!(holds(&pool));
     for drive in added {
-        let state = crate::map::DriveState::Failed;
+        let state = DriveState::Failed;
         pool.0.accept(Command::SetDriveState { drive, state });
     }
     assert!(!holds(&pool));
@@ -509,7 +510,7 @@ fn a_guaranteed_volume_gets_no_host_while_its_export_holds_the_room() {
     exported.services.extra.guarantee = Some(true);
     let host = "nqn.2026-01.example:host".parse().unwrap();
     for snapshot in exported.services.snapshots.values_mut() {
-        snapshot.set_purpose(crate::services::Purpose::Temporary);
+        snapshot.set_purpose(Purpose::Temporary);
     }
     let mut exported = exported.clone();
     let refusal = pool.0.state.check_guarantee_for_host(&exported, &host);

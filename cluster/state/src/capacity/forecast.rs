@@ -3,15 +3,18 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use weft_placement::DomainLevel;
 use weft_proto::band::Geometry;
 use weft_proto::id::{DriveId, PoolId};
 use weft_proto::units::MIB;
 
 use super::stated_bytes;
-use crate::admission::{RebuildRoom, Reserve};
-use crate::map::{ClusterMap, DomainLevel, Drive, Pool, Volume};
+use crate::ClusterMap;
+use crate::admission::Reserve;
+use crate::map::pool::RebuildRoom;
+use crate::map::{Drive, Pool, Volume};
 use crate::reserve::granted_mib;
-use crate::sums::VolumeSums;
+use crate::state::sums::VolumeSums;
 
 /// The data on the drives of one pool. It needs only the map, so clients can use it.
 pub struct Forecast<'a> {

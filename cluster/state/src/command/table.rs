@@ -1,28 +1,20 @@
 //! What must be known of each command before it is applied. No row has a default, so a new command does not compile
 //! until it has one. The level that a command needs depends on its fields, and is in `level/commands.rs`.
 
-use crate::Command;
-use crate::admission::SpaceCommand as Space;
-use crate::command::DriveCommand as Drive;
-use crate::events::Sender;
-use crate::fitness::FitnessCommand as Fitness;
-use crate::healing::HealCommand as Heal;
-use crate::hosts::{HostCommand as Host, ProofCommand as Proof};
-use crate::map::Origin;
-use crate::model::GapCommand as Gap;
-use crate::recovery::RecoveryCommand as Recovery;
-use crate::rule::PlacementCommand as Placement;
-use crate::salvage::SalvageCommand as Salvage;
-use crate::scan_sets::ScanSetCommand as ScanSet;
-use crate::security::{SecurityCommand as Security, Subject};
-use crate::services::replication::ReplicationCommand as Replication;
-use crate::services::{
-    BackupCommand as Backup, DedupCommand as Dedup, FillCommand as Fill, HoldCommand as Hold,
-    LabelCommand as Label, ServiceCommand as Service,
+use super::Command;
+use super::drives::{DriveCommand as Drive, HealCommand as Heal, ScanSetCommand as ScanSet};
+use super::history::Sender;
+use super::hosts::{HostCommand as Host, ProofCommand as Proof};
+use super::nodes::{FitnessCommand as Fitness, ShutdownCommand as Shutdown, StopCommand as Stop};
+use super::pools::{PlacementCommand as Placement, SpaceCommand as Space, TierCommand as Tier};
+use super::recovery::{RecoveryCommand as Recovery, SalvageCommand as Salvage};
+use super::replication::ReplicationCommand as Replication;
+use super::security::{SecurityCommand as Security, Subject};
+use super::services::{
+    BackupCommand as Backup, DedupCommand as Dedup, FillCommand as Fill, GapCommand as Gap,
+    HoldCommand as Hold, LabelCommand as Label, ServiceCommand as Service,
 };
-use crate::shutdown::ShutdownCommand as Shutdown;
-use crate::stops::StopCommand as Stop;
-use crate::tiers::TierCommand as Tier;
+use crate::map::Origin;
 
 #[derive(Clone, Copy)]
 struct Row {

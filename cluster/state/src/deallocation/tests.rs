@@ -1,14 +1,14 @@
 //! Which chunks are deallocated, and what holds them meanwhile.
 
-use weft_proto::band::{BandPurpose, GrantMark};
-use weft_proto::id::NodeId;
+use weft_proto::band::{BandPurpose, ChunkSize, GrantMark};
+use weft_proto::id::{DriveId, IncarnationId, NodeId};
 
-use super::*;
 use crate::command::DriveCommand;
-use crate::healing::{HealCommand, PolicySetting};
-use crate::recovery::RecoveryCommand;
+use crate::command::drives::{Deallocation, HealCommand};
+use crate::command::recovery::RecoveryCommand;
+use crate::map::policy::PolicySetting;
 use crate::tests::{Checked, geometry};
-use crate::{Command, Level};
+use crate::{Command, Level, Refusal, Reply};
 
 const DRIVE: DriveId = DriveId(2);
 const KEEPER: IncarnationId = IncarnationId(2);

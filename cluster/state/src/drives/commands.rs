@@ -2,104 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
-use weft_proto::id::{BandId, DriveId, IncarnationId, NodeId, VolumeId};
-use weft_proto::media::{Array, Media};
+use weft_proto::id::{DriveId, IncarnationId, NodeId, VolumeId};
+use weft_proto::media::Array;
 
-use crate::healing::QuarantinedChunk;
+use crate::command::DriveCommand;
 use crate::map::{Drive, DriveHome, DriveState};
 use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid};
-
-/// A change of a drive that an agent has found.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum DriveCommand {
-    /// Asks to serve a drive, and marks it online. A drive of another node moves, unless that node may be serving it.
-    Claim {
-        /// The drive.
-        drive: DriveId,
-        /// The drive's node in the agent's map. The agent has discarded its reservation table if that is another node.
-        from: NodeId,
-        /// The agent that has the drive open.
-        by: IncarnationId,
-    },
-    /// States that an agent does not serve a drive. Without effect if the drive has moved to another node.
-    Release {
-        /// The drive.
-        drive: DriveId,
-        /// Whether it has failed. Otherwise it is expected back.
-        failed: bool,
-        /// The agent.
-        by: IncarnationId,
-    },
-    /// Extends the chunk area. Both copies of the label state the new end already.
-    Grow {
-        /// The drive.
-        drive: DriveId,
-        /// The new end, in MiB. A lower one changes nothing.
-        end_mib: u32,
-    },
-    /// Records a write mark that is durable on the drive. Replies [`Reply::WriteMark`].
-    RecordWriteMark {
-        /// The drive.
-        drive: DriveId,
-        /// A lower mark than the recorded one changes nothing, so 0 only asks.
-        mark: u64,
-    },
-    /// States that a drive has lost writes, and starts a scrub of every volume that has chunks on it.
-    SetOutdated {
-        /// The drive.
-        drive: DriveId,
-        /// The proposer's clock, in seconds since 1970.
-        at: u64,
-    },
-    /// Asks whether a takeover may trust what it has found without some drives. Changes nothing, and replies
-    /// [`Reply::AwaitedBand`].
-    CheckRecovery {
-        /// The volume that is being recovered.
-        volume: VolumeId,
-        /// The drives that the scan could not read.
-        unread: BTreeSet<DriveId>,
-    },
-    /// Asks the same for a rebuild. Level 5.
-    CheckRebuild {
-        /// The volume of the band.
-        volume: VolumeId,
-        /// The band that was scanned.
-        band: BandId,
-        /// The drives that the scan could not read.
-        unread: BTreeSet<DriveId>,
-    },
-    /// Changes the class or the indirection unit, unless a pool would lose a drive with data. Level 7.
-    SetMedia {
-        /// The drive.
-        drive: DriveId,
-        /// What its agent has found, or has been told.
-        media: Media,
-    },
-    /// Records the array that a drive lies in. Level 7.
-    SetArray {
-        /// The drive.
-        drive: DriveId,
-        /// `None` if it is no LUN.
-        array: Option<Array>,
-    },
-    /// Puts chunks into quarantine that were free at the previous such command that found none. Level 7.
-    BeginDeallocation {
-        /// The drive.
-        drive: DriveId,
-        /// Who deallocates them.
-        by: IncarnationId,
-        /// Their total size, at most.
-        max_mib: u64,
-    },
-    /// Frees chunks whose deallocation has succeeded. Level 7.
-    FinishDeallocation {
-        /// Who has deallocated them.
-        by: IncarnationId,
-        /// As in [`Reply::Deallocation`].
-        chunks: Vec<QuarantinedChunk>,
-    },
-}
 
 impl ClusterMap {
     /// Returns a drive of `array` on another server than `home`. The two servers would fail together.

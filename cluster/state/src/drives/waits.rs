@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use weft_proto::band::Band;
 use weft_proto::id::{BandId, DriveId, VolumeId};
 
-use crate::invariants::Violation;
 use crate::map::{Drive, DriveState, Origin, Phase, Volume};
 use crate::replay::OldFeature;
+use crate::state::Violation;
 use crate::{ClusterMap, ClusterState, Feature};
 
 fn may_return(drive: &Drive) -> bool {
@@ -120,7 +120,7 @@ impl ClusterState {
 
     /// Returns those of the `missing` drives that may hold the only shards of writes to `volume`, although its bands look
     /// readable. It visits bands only after a recovery, and while a drive is outdated.
-    pub(crate) fn awaited_drives(&self, volume: &Volume, missing: &BTreeSet<DriveId>) -> BTreeSet<DriveId> {
+    pub fn awaited_drives(&self, volume: &Volume, missing: &BTreeSet<DriveId>) -> BTreeSet<DriveId> {
         let is_in_doubt = || {
             let mut drives = self.map.drives.values();
             self.layouts

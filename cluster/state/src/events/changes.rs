@@ -5,17 +5,22 @@ use std::fmt::Display;
 
 use weft_proto::id::{NodeId, PoolId};
 
-use super::{Actor, Cause, Draft, Head, MoveCause, Stamp};
+use super::Draft;
+use super::salvage::change;
+use super::services::{backup_changes, selection_changes};
+use crate::ClusterMap;
 use crate::classes::format_classes;
-use crate::journal::Journal;
+use crate::command::history::{Actor, Cause, MoveCause, Stamp};
+use crate::map::schedules::format_interval;
+use crate::map::scrub::ScrubPass;
 use crate::map::{
-    ClusterMap, Drive, DriveCondition, DriveHome, DriveState, Node, NodeState, Origin, Phase, Pool,
-    Presentation, Volume,
+    Drive, DriveCondition, DriveHome, DriveState, Node, NodeState, Origin, Phase, Pool, Presentation, Volume,
 };
 use crate::model::Operation;
+use crate::model::record::Services;
 use crate::replay::OldFeature;
-use crate::scrub::ScrubPass;
-use crate::services::{Services, format_interval};
+use crate::state::history::Head;
+use crate::state::journal::Journal;
 
 /// Returns the events of one command. Nodes come first, so that a failure precedes the takeovers that it causes.
 pub(super) fn between(
@@ -196,7 +201,7 @@ impl Changes<'_> {
         {
             cluster.add("adapter_removed", format!("no longer manages adapter {name}"));
         }
-        for (kind, predicate) in super::services::selection_changes(before, after) {
+        for (kind, predicate) in selection_changes(before, after) {
             cluster.add(kind, predicate);
         }
         match (before.reserved_stop(), after.reserved_stop()) {
@@ -390,9 +395,7 @@ impl Changes<'_> {
                 pool.compare("pool_changed", "its de-duplication", from, to);
                 let [from, to] = [old, new].map(|pool| format_interval(pool.trash_seconds));
                 pool.compare("pool_changed", "its trash period", from, to);
-                for (kind, predicate) in
-                    super::services::backup_changes(&old.backup_schedules, &new.backup_schedules)
-                {
+                for (kind, predicate) in backup_changes(&old.backup_schedules, &new.backup_schedules) {
                     pool.add(kind, predicate);
                 }
                 pool.compare(
@@ -429,7 +432,7 @@ impl Changes<'_> {
         volume.owner(map, old, new, head);
         volume.scrub(old, new);
         volume.services(map, &old.services, &new.services);
-        if let Some((kind, predicate)) = super::salvage::change(map, &old.salvage, &new.salvage) {
+        if let Some((kind, predicate)) = change(map, &old.salvage, &new.salvage) {
             volume.add(kind, predicate);
         }
         if new.move_to.is_some() && new.move_to != old.move_to {

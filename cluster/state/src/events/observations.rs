@@ -3,45 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
-use weft_proto::id::{DriveId, NodeId, VolumeId};
+use weft_proto::id::{NodeId, VolumeId};
 
+use super::Draft;
 use super::changes::{node_name, node_names};
-use super::{Draft, Head};
-use crate::ClusterState;
-use crate::map::{ClusterMap, Drive, DriveState};
-use crate::redundancy::VolumeHealth;
+use crate::command::history::{Observation, VolumeCondition};
+use crate::map::{Drive, DriveState};
 use crate::report::Reports;
-
-/// A fact that the leader has seen. Recording it twice causes one event.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Observation {
-    /// The cluster has the level in its map. The command that raises it to level 2 cannot carry a stamp.
-    Level,
-    /// A node has been elected.
-    Leader {
-        /// The leader.
-        node: NodeId,
-        /// Its Raft term.
-        term: u64,
-    },
-    /// These nodes vote.
-    Voters(BTreeSet<NodeId>),
-    /// A volume's owner has reported this condition.
-    Volume(VolumeId, VolumeCondition),
-    /// A drive that is leaving holds no data any more.
-    DriveEmpty(DriveId),
-}
-
-/// The part of a volume's report whose changes are events.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct VolumeCondition {
-    /// The health of its weakest band.
-    pub health: VolumeHealth,
-    /// Whether it has data to rebuild.
-    pub rebuilding: bool,
-}
+use crate::state::history::Head;
+use crate::{ClusterMap, ClusterState};
 
 impl ClusterState {
     /// Returns what `leader` sees in `term` and the history does not have yet. `voters` is `None` while they change.

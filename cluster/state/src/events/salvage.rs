@@ -3,7 +3,7 @@
 use weft_proto::units::format_bytes;
 
 use crate::ClusterMap;
-use crate::salvage::{Outcome, SalvageState};
+use crate::map::salvage::{Outcome, SalvageState};
 
 /// Returns the kind and the predicate of the event that leads from `old` to `new`, if there is one. Dry runs have none.
 pub(super) fn change(

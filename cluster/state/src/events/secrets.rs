@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use super::Draft;
 use crate::ClusterMap;
-use crate::hosts::network;
-use crate::secrets::{Kinds, SecretStatus, list};
+use crate::map::hosts::{Kinds, SecretStatus};
+use crate::map::network::Network;
+use crate::secrets::list;
 
 pub(super) fn between(before: &ClusterMap, after: &ClusterMap) -> Vec<Draft> {
     let holders: BTreeSet<_> = before.secrets.keys().chain(after.secrets.keys()).collect();
@@ -15,7 +16,7 @@ pub(super) fn between(before: &ClusterMap, after: &ClusterMap) -> Vec<Draft> {
         let mut add =
             |kind, predicate: &str| drafts.push(Draft::new(kind, "host", &host.to_string(), predicate));
         if !new.from.is_empty() && old.is_none_or(|old| old.from != new.from) {
-            add("host_bound", &format!("is bound to {}", network::list(&new.from)));
+            add("host_bound", &format!("is bound to {}", Network::list(&new.from)));
         }
         if new.is_declined && old.is_none_or(|old| !old.is_declined) {
             add("host_unauthenticated", "may connect without a proof");

@@ -2,7 +2,8 @@
 
 use super::Draft;
 use crate::ClusterMap;
-use crate::security::{Phase, TrustList};
+use crate::map::security::Phase;
+use crate::state::trust::TrustList;
 
 pub(super) fn between(before: &TrustList, after: &TrustList, map: &ClusterMap, unix_now: u64) -> Vec<Draft> {
     let mut drafts = Vec::new();

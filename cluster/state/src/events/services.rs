@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ClusterMap;
-use crate::services::replication::Replication;
-use crate::services::{BackupSchedule, Purpose, Services, Snapshot, format_interval};
+use crate::map::replication::Replication;
+use crate::map::schedules::{BackupSchedule, format_interval};
+use crate::model::purpose::Purpose;
+use crate::model::record::{Services, Snapshot};
 
 /// Returns the kind and the predicate of each event that leads from `old` to `new`.
 pub(super) fn changes(map: &ClusterMap, old: &Services, new: &Services) -> Vec<(&'static str, String)> {

@@ -1,14 +1,20 @@
 //! Events of a cluster that is built by commands.
 
-use weft_proto::id::StripeNumber;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::*;
-use crate::healing::{HealCommand, PolicySetting};
+use weft_proto::id::{DriveId, IncarnationId, NodeId, StripeNumber, VolumeId};
+
+use super::EVENTS_MAX;
+use crate::command::Record;
+use crate::command::drives::HealCommand;
+use crate::command::history::{Actor, Cause, MoveCause, Stamp, VolumeHealth};
+use crate::map::policy::PolicySetting;
+use crate::map::scrub::ScrubProgress;
 use crate::map::{DriveCondition, DriveState, Origin};
-use crate::redundancy::VolumeHealth;
 use crate::report::{AgentReport, Reports, VolumeReport};
-use crate::scrub::ScrubProgress;
+use crate::state::history::{AUTOMATIC_EVENTS_MAX, Event, OPERATOR_EVENTS_MAX};
 use crate::tests::{Checked, geometry, new_node, new_volume};
+use crate::{Command, Level, Refusal, Reply};
 
 const VOLUME: VolumeId = VolumeId(1);
 

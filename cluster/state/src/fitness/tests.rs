@@ -1,11 +1,18 @@
 //! Owners that the leader hears, and that cannot serve.
 
-use weft_proto::id::{DriveId, VolumeId};
+use std::time::Duration;
 
-use super::*;
-use crate::healing::{HealCommand, PolicySetting};
-use crate::leader::LeaderCore;
+use weft_proto::id::{DriveId, IncarnationId, NodeId, VolumeId};
+
+use crate::Command;
+use crate::command::drives::HealCommand;
+use crate::command::nodes::FitnessCommand;
+use crate::health::Severity;
+use crate::leader::{LeaderCore, plan_moves};
+use crate::map::node::STEADY_TIME;
+use crate::map::policy::PolicySetting;
 use crate::report::AgentReport;
+use crate::report::links::{Link, LinkFault, Port, Symptom};
 use crate::tests::led::{Led, NO_FAULT};
 use crate::tests::{Checked, geometry};
 
@@ -81,10 +88,7 @@ fn a_volume_stays_if_no_other_node_could_serve_it() {
         (led.owner(volume), led.cluster.state.map.volumes[&volume].move_to),
         (FIRST, None)
     );
-    assert_eq!(
-        led.check("node_unreachable").unwrap().severity,
-        crate::health::Severity::Error
-    );
+    assert_eq!(led.check("node_unreachable").unwrap().severity, Severity::Error);
 }
 
 #[test]
@@ -124,8 +128,7 @@ fn a_node_that_keeps_failing_gets_no_volume_until_it_has_been_steady() {
     }
     led.run(STEADY_TIME.as_secs(), NO_FAULT);
     assert_eq!(led.check("node_flapping").unwrap().subjects, ["node-2"]);
-    let successor =
-        |led: &Led| crate::leader::plan_moves(&led.cluster.state.map, FIRST, &[2, 3].map(NodeId).into())[0].1;
+    let successor = |led: &Led| plan_moves(&led.cluster.state.map, FIRST, &[2, 3].map(NodeId).into())[0].1;
     assert_eq!(successor(&led), NodeId(3));
     led.run(1, NO_FAULT);
     assert_eq!((led.check("node_flapping"), successor(&led)), (None, NodeId(2)));

@@ -10,8 +10,10 @@ use weft_proto::band::{Band, Geometry};
 use weft_proto::id::DriveId;
 use weft_proto::units::{MIB, format_bytes};
 
-use crate::admission::{FILL_BY_COPIES, Reserve, UsageSums, VolumeUsage};
+use crate::admission::Reserve;
 use crate::classes::format_classes;
+use crate::constants::FILL_BY_COPIES;
+use crate::layout::usage::{UsageSums, VolumeUsage};
 use crate::map::{Pool, Volume};
 use crate::replay::OldFeature;
 use crate::volumes::too_few_domains;
@@ -272,7 +274,8 @@ impl ClusterState {
         Ok(())
     }
 
-    pub(crate) fn volumes_of<'a>(&'a self, pool: &'a Pool) -> impl Iterator<Item = &'a Volume> {
+    /// Returns the volumes of `pool`.
+    pub fn volumes_of<'a>(&'a self, pool: &'a Pool) -> impl Iterator<Item = &'a Volume> {
         self.map.volumes.values().filter(|volume| volume.pool == pool.id)
     }
 

@@ -1,22 +1,13 @@
 //! Releases chunks from quarantine while their writer lives (`docs/design/rebuild.md`, "Leaving quarantine").
 
-use serde::{Deserialize, Serialize};
 use weft_proto::band::ChunkAddress;
 use weft_proto::id::IncarnationId;
 
+use crate::command::drives::QuarantinedChunk;
 use crate::{ClusterState, Refusal, Reply};
 
 /// Chunks of one drive in one listing, which bounds the size of a reply and of a log entry.
 pub const QUARANTINE_LISTED_MAX: usize = 256;
-
-/// One stay of a chunk in quarantine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct QuarantinedChunk {
-    /// The chunk.
-    pub chunk: ChunkAddress,
-    /// See [`Quarantined::ticket`](crate::layout::Quarantined::ticket).
-    pub ticket: u64,
-}
 
 impl ClusterState {
     /// Lists the chunks in quarantine that `writer` could release.

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use weft_placement::DomainLevel;
 use weft_proto::band::Band;
 use weft_proto::id::{DriveId, IncarnationId};
 
-use crate::map::{DomainLevel, Drive, DriveCondition, Pool};
+use crate::map::{Drive, DriveCondition, Pool};
 use crate::rule::Neighbours;
 use crate::{ClusterMap, ClusterState};
 

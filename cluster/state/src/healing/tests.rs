@@ -3,16 +3,21 @@
 mod leader;
 mod quarantine;
 
-use weft_proto::band::{Band, BandPurpose, ChunkSize, Geometry};
-use weft_proto::id::{BandId, Epoch, PoolId, StripeNumber, VolumeId};
+use std::collections::BTreeSet;
 
-use super::*;
+use weft_proto::band::{Band, BandPurpose, ChunkSize, Geometry};
+use weft_proto::id::{BandId, DriveId, Epoch, NodeId, PoolId, StripeNumber, VolumeId};
+
+use crate::command::BandRequest;
 use crate::command::NewVolume;
-use crate::propose::{BandRequest, propose_bands};
-use crate::redundancy::{MissingDrives, VolumeHealth};
-use crate::scrub::ScrubProgress;
+use crate::command::drives::HealCommand;
+use crate::command::history::VolumeHealth;
+use crate::leader::propose::propose_bands;
+use crate::map::scrub::ScrubProgress;
+use crate::map::{DriveCondition, DriveState, Origin};
+use crate::redundancy::MissingDrives;
 use crate::tests::{Checked, geometry, new_volume};
-use crate::{Command, Level};
+use crate::{Command, Level, Refusal, Reply};
 
 /// A cluster with drives of 256 MiB, and a volume that node 1 serves from a band on the first drives.
 fn serving(nodes: u32, geometry: Geometry) -> (Checked, VolumeId, Band) {

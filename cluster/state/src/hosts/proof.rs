@@ -7,115 +7,27 @@
 mod tests;
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
-use serde::{Deserialize, Serialize};
 use weft_message::message;
 use weft_proto::id::{MapVersion, PoolId, SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
 
-use super::{CSI_PREFIX, HostCommand, HostKind, Network, is_proved_by_name};
-use crate::map::is_default;
-use crate::secrets::{Holder, Kind, Secret, SecretChange, SecretCommand};
-use crate::security::{Phase, Role};
-use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid};
+use super::{CSI_PREFIX, HostKind, is_proved_by_name};
+use crate::command::hosts::{
+    HostCommand, Proof, ProofCommand, Secret, SecretChange, SecretCommand, Sighting,
+};
+use crate::command::security::Role;
+use crate::defaults::is_default;
+use crate::map::hosts::{Holder, HostRecord, Kind};
+use crate::map::network::Network;
+use crate::map::security::Phase;
+use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply, invalid};
 
 /// The most addresses and networks of one host. Guessed.
 pub const NETWORKS_MAX: usize = 16;
 
 /// The most addresses that are remembered of a host with a secret: one for each of its paths.
 const SEEN_MAX: usize = 8;
-
-/// What a host is to prove.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Proof {
-    /// A DH-HMAC-CHAP host secret. A host that already has a secret keeps that one.
-    Secret(Secret),
-    /// That it connects from one of these networks.
-    From(BTreeSet<Network>),
-    /// Nothing, by the operator's choice.
-    Declined,
-}
-
-/// What the map says about a host besides its secrets. The roots of the host's volumes have a copy.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct HostRecord {
-    /// The networks from which the host may connect. Empty if the host is not bound.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub from: BTreeSet<Network>,
-    /// The credential of the volume operator that has given the host its proof, and may read and change that proof.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub creator: Option<String>,
-    /// The creator still knows the proof, but has no say over it: its credential is revoked, or an administrator is
-    /// replacing the secret.
-    #[serde(skip_serializing_if = "is_default")]
-    pub is_disowned: bool,
-    /// The host has lost its secret in a recovery, and is bound to its former addresses instead.
-    #[serde(skip_serializing_if = "is_default")]
-    pub is_readmitted: bool,
-    /// The host's only secret came with an attachment, so another attachment may take that secret away.
-    #[serde(skip_serializing_if = "is_default")]
-    pub is_issued: bool,
-    /// An operator has chosen that the host proves nothing.
-    #[serde(skip_serializing_if = "is_default")]
-    pub is_declined: bool,
-    /// The addresses from which the host has been connected with its secret, the latest last. They outlive the secret in a
-    /// recovery, but not its withdrawal.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub seen: Vec<Network>,
-}
-
-impl HostRecord {
-    /// Whether the host may connect from `address`.
-    #[must_use]
-    pub fn admits(&self, address: IpAddr) -> bool {
-        self.from.is_empty() || self.from.iter().any(|network| network.contains(address))
-    }
-}
-
-/// A change of what hosts have to prove.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ProofCommand {
-    /// Allows a host, and gives it `proof` unless that could lock the host out of a volume that it has.
-    Attach {
-        /// The volume.
-        volume: VolumeId,
-        /// One of the volume's snapshots, if the host is to read only that.
-        snapshot: Option<SnapshotId>,
-        /// The host's public name.
-        host: Nqn,
-        /// What the host should prove.
-        proof: Proof,
-        /// The name of the sender's credential, if the sender is a volume operator. The leader sets it.
-        operator: Option<String>,
-        /// As in [`Command::AllowHost`].
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        shared: Option<bool>,
-    },
-    /// Replaces what an attached host has to prove. A host that has a secret begins a rotation to the new one.
-    Secure {
-        /// The host's public name.
-        host: Nqn,
-        /// What the host has to prove from now on.
-        proof: Proof,
-    },
-    /// Records where hosts with secrets are connected from.
-    Seen(Vec<Sighting>),
-    /// Binds each host whose secret was lost in a recovery to the addresses from which it had proved that secret.
-    Readmit,
-}
-
-/// A connection of a host that has a secret.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Sighting {
-    /// The host's public name.
-    pub host: Nqn,
-    /// Where the connection comes from.
-    pub address: Network,
-    /// The last withdrawal of one of the host's secrets that the sender knows. A later one may have ended the connection.
-    pub withdrawn_at: Option<MapVersion>,
-}
 
 impl From<ProofCommand> for Command {
     fn from(command: ProofCommand) -> Self {
@@ -154,7 +66,7 @@ impl ClusterMap {
     /// Whether a new attachment of a host gets a proof.
     #[must_use]
     pub fn issues_proofs(&self) -> bool {
-        self.supports(crate::Feature::HostProofs) && self.security.phase == Phase::Required
+        self.supports(Feature::HostProofs) && self.security.phase == Phase::Required
     }
 
     /// Whether [`ProofCommand::Readmit`] lets `host` in again. A host with a TLS key would not connect without that

@@ -1,12 +1,17 @@
 use std::collections::BTreeMap;
 
-use super::*;
-use crate::Level;
+use weft_proto::id::VolumeId;
+use weft_proto::nqn::Nqn;
+
+use super::HostKind;
+use crate::command::hosts::{HostCommand, Secret, SecretChange, SecretCommand, SecretSet};
+use crate::command::recovery::{Catalog, VolumeRecord};
+use crate::command::services::ServiceCommand;
 use crate::health::{RaftView, Severity, assess};
-use crate::recovery::{Catalog, VolumeRecord};
-use crate::secrets::{HOLDERS_MAX, Secret};
-use crate::services::ServiceCommand;
+use crate::map::hosts::{Holder, Kind};
+use crate::secrets::HOLDERS_MAX;
 use crate::tests::{Checked, new_volume};
+use crate::{Command, Level, Reply};
 
 /// A secure cluster of level 4 with two volumes.
 fn cluster() -> (Checked, VolumeId, VolumeId) {

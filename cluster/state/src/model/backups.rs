@@ -7,18 +7,19 @@ mod expected;
 mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::ops::RangeInclusive;
 
-use serde::{Deserialize, Serialize};
-use weft_message::message;
 use weft_proto::id::{NodeId, PoolId, VolumeId};
 
-use super::purpose::is_backup_name;
-use crate::map::Volume;
-use crate::model::Operation;
-use crate::services::{HoldCommand, Purpose, ServiceCommand, Services, conflict, format_interval};
-use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid, names};
+use super::kind::Operation;
+use super::purpose::{Purpose, is_backup_name};
+use super::record::Services;
+use crate::command::services::{BackupCommand, BackupOutcome, BackupScope, HoldCommand, ServiceCommand};
+use crate::command::{Command, Reply};
+use crate::map::schedules::{BackupSchedule, BackupStatus};
+use crate::map::{ClusterMap, Volume};
+use crate::names;
+use crate::refusal::{Refusal, conflict};
+use crate::state::ClusterState;
 
 pub use rules::BackupRules;
 
@@ -27,218 +28,6 @@ const REPOSITORIES_MAX: usize = 8;
 
 /// Longer messages are cut.
 const MESSAGE_CHARS_MAX: usize = 300;
-
-/// Which backups of a volume are kept. A backup is kept if any rule keeps it. A rule with the value 0 keeps nothing.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Retention {
-    /// Keeps this many of the newest backups.
-    pub keep: u32,
-    /// Keeps the backups that are at most this many seconds older than the newest backup.
-    pub keep_within_seconds: u64,
-    /// Keeps the last backup of each day (UTC), for this many days that have a backup.
-    pub keep_daily: u32,
-    /// Keeps the last backup of each week, for this many weeks that have a backup. Weeks start on Monday.
-    pub keep_weekly: u32,
-    /// Keeps the last backup of each month, for this many months that have a backup.
-    pub keep_monthly: u32,
-}
-
-impl Retention {
-    /// Whether no rule is set.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        *self == Self::default()
-    }
-}
-
-impl fmt::Display for Retention {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let counts = [
-            (self.keep, "newest"),
-            (self.keep_daily, "daily"),
-            (self.keep_weekly, "weekly"),
-            (self.keep_monthly, "monthly"),
-        ];
-        let counts = counts.into_iter().filter(|(count, _)| *count > 0);
-        let mut rules = Vec::from_iter(counts.map(|(count, kind)| format!("{count} {kind}")));
-        if self.keep_within_seconds > 0 {
-            rules.push(format!(
-                "all within {}",
-                format_interval(self.keep_within_seconds)
-            ));
-        }
-        f.write_str(&rules.join(", "))
-    }
-}
-
-/// How a volume, or each volume of a pool, is backed up to one repository.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackupSchedule {
-    /// The interval of the backups. Intervals are counted from 1970, and one backup is made in each.
-    pub every_seconds: u64,
-    /// Which of the scheduled backups are kept.
-    pub retention: Retention,
-    /// The interval at which the backups are read and verified, or 0 for never.
-    pub verify_every_seconds: u64,
-}
-
-impl BackupSchedule {
-    /// The allowed range of the backup interval and of the verification interval.
-    pub const INTERVAL_SECONDS: RangeInclusive<u64> = crate::services::schedule::INTERVAL_SECONDS;
-
-    /// The interval of verification unless the user chooses one.
-    pub const VERIFY_EVERY_SECONDS_DEFAULT: u64 = 30 * 86_400;
-
-    /// Returns a schedule that makes, keeps and verifies at least the backups that either schedule does.
-    fn covering(self, other: Self) -> Self {
-        let verifications = [self.verify_every_seconds, other.verify_every_seconds].into_iter();
-        let [one, another] = [self.retention, other.retention];
-        Self {
-            every_seconds: self.every_seconds.min(other.every_seconds),
-            retention: Retention {
-                keep: one.keep.max(another.keep),
-                keep_within_seconds: self
-                    .kept_seconds_beside(other)
-                    .max(other.kept_seconds_beside(self)),
-                keep_daily: one.keep_daily.max(another.keep_daily),
-                keep_weekly: one.keep_weekly.max(another.keep_weekly),
-                keep_monthly: one.keep_monthly.max(another.keep_monthly),
-            },
-            verify_every_seconds: verifications.filter(|every| *every > 0).min().unwrap_or(0),
-        }
-    }
-
-    /// Whether this schedule makes and keeps at least the backups that `other` does.
-    pub(crate) fn keeps_as_much_as(self, other: Self) -> bool {
-        let both = self.covering(other);
-        both.every_seconds == self.every_seconds && both.retention == self.retention
-    }
-
-    /// Returns the age up to which this schedule's backups must stay when it is combined with `other`. If `other` is more
-    /// frequent, its backups would use up the count `keep`, so that count is converted to an age.
-    fn kept_seconds_beside(self, other: Self) -> u64 {
-        let by_number = self.every_seconds * u64::from(self.retention.keep);
-        let by_number = if other.every_seconds < self.every_seconds {
-            by_number
-        } else {
-            0
-        };
-        by_number.max(self.retention.keep_within_seconds)
-    }
-
-    fn check(&self) -> Result<(), Refusal> {
-        let verification = Some(self.verify_every_seconds).filter(|every| *every > 0);
-        [self.every_seconds]
-            .into_iter()
-            .chain(verification)
-            .try_for_each(crate::services::schedule::check_interval)?;
-        if self.retention.is_empty() {
-            return Err(invalid(
-                "retention",
-                message!("say which backups stay, such as with --keep 7"),
-            ));
-        }
-        Ok(())
-    }
-}
-
-/// The results of one volume's backups to one repository. Times are seconds since 1970.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct BackupStatus {
-    /// When a schedule began to cover the volume.
-    pub scheduled_at: u64,
-    /// The point in time whose data the newest scheduled backup holds.
-    pub last_at: Option<u64>,
-    /// Why the last attempt has failed.
-    pub error: Option<String>,
-    /// When the volume's backups were last verified.
-    pub verified_at: Option<u64>,
-    /// The damage that the last check found, or why the check failed.
-    pub damage: Option<String>,
-}
-
-impl BackupStatus {
-    /// Whether the volume has missed a whole interval of `schedule`.
-    #[must_use]
-    pub fn is_overdue(&self, schedule: &BackupSchedule, unix_now: u64) -> bool {
-        let every = schedule.every_seconds;
-        let due_at = self
-            .last_at
-            .map_or(self.scheduled_at, |at| (at - at % every).saturating_add(every));
-        // A minute covers a failover.
-        unix_now > due_at.saturating_add(every + 60)
-    }
-}
-
-/// A repository that schedules name.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct RepositoryStatus {
-    /// The node that makes the backups to this repository.
-    pub runner: Option<NodeId>,
-    /// The repository's ID, once a runner has opened it. The ID distinguishes the repository from an empty mount point.
-    pub id: Option<String>,
-    /// Why the last attempt to open the repository failed.
-    pub error: Option<String>,
-    /// Why the last prune has failed.
-    pub prune_error: Option<String>,
-}
-
-/// What a schedule covers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum BackupScope {
-    /// One volume. A volume's own schedule overrides its pool's schedule for the same repository.
-    Volume(VolumeId),
-    /// Each volume of a pool, including volumes that are created later.
-    Pool(PoolId),
-}
-
-/// What a runner has done.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "as in `BackupStatus`")]
-pub enum BackupOutcome {
-    /// The runner has opened the repository with this ID, or has failed to.
-    Opened(Result<String, String>),
-    /// The point in time of the volume's newest backup (0 if there is none), or why an attempt failed.
-    Stored(VolumeId, Result<u64, String>),
-    /// The runner has pruned the repository, or has failed to.
-    Pruned { error: Option<String> },
-    /// The runner has checked a volume's backups for damage. `verified_at` is set if it has read everything.
-    Checked {
-        volume: VolumeId,
-        verified_at: Option<u64>,
-        damage: Option<String>,
-    },
-}
-
-/// A change of backup schedules or their results.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the fields' names say what they are")]
-pub enum BackupCommand {
-    /// Sets or removes a schedule.
-    Set {
-        scope: BackupScope,
-        repository: String,
-        schedule: Option<BackupSchedule>,
-    },
-    /// Lets the runner use or create another repository under this name.
-    ForgetId { repository: String },
-    /// Adds and removes the statuses of volumes and repositories, as the schedules need them.
-    Track { time: u64 },
-    /// Chooses a repository's runner.
-    Assign {
-        repository: String,
-        runner: Option<NodeId>,
-    },
-    /// Records a result, unless `runner` has been replaced.
-    Record {
-        repository: String,
-        runner: NodeId,
-        outcome: BackupOutcome,
-    },
-}
 
 impl From<BackupCommand> for Command {
     fn from(command: BackupCommand) -> Self {

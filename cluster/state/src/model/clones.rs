@@ -1,37 +1,23 @@
 //! Clones, which read from a snapshot of another volume until they are flattened.
 
-use serde::{Deserialize, Serialize};
 use weft_message::{Reason, message};
 use weft_proto::id::{SnapshotId, VolumeId};
 use weft_proto::units::format_bytes;
 
-use super::{Flattening, Operation};
-use crate::command::NewVolume;
-use crate::map::Volume;
+use super::kind::Operation;
+use super::record::{Services, Snapshot};
+use crate::command::{NewVolume, Reply};
+use crate::map::services::{Base, Flattening, WrappedKey};
+use crate::map::{ClusterMap, Volume};
+use crate::refusal::{Refusal, conflict, invalid};
 use crate::replay::OldFeature;
-use crate::services::{Services, Snapshot, WrappedKey, conflict};
-use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid};
+use crate::state::ClusterState;
 
 /// A clone with more bases below it is flattened unasked: each costs a read another hop.
 pub const CHAIN_FLATTENED_ABOVE: usize = 4;
 
 /// Most bases below a clone, while flattening lags behind.
 const CHAIN_MAX: usize = 16;
-
-/// The snapshot that a clone reads from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Base {
-    /// The snapshot's volume.
-    pub volume: VolumeId,
-    /// The snapshot.
-    pub snapshot: SnapshotId,
-    /// Its UUID. After a recovery another snapshot could have its number.
-    pub uuid: [u8; 16],
-    /// Its size.
-    pub size_bytes: u64,
-    /// The clone's owner is copying it.
-    pub is_flattening: bool,
-}
 
 impl Services {
     /// Returns the snapshot that the volume is a clone of, until it is flattened. [`ClusterMap::all_sources`] has all volumes

@@ -10,16 +10,18 @@ use weft_message::{Reason, message};
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{PoolId, VolumeId};
 
+use super::kind::Operation;
 use super::promise::Promises;
 use super::protection::Assessor;
-use super::{Operation, Strength};
-use crate::invariants::Violation;
-use crate::map::{DriveState, Volume};
+use super::record::Strength;
+use crate::command::pools::{PlacementCommand, TierCommand};
+use crate::command::{Command, Reply};
+use crate::level::Feature;
+use crate::map::schedules::format_interval;
+use crate::map::{ClusterMap, DriveState, Volume};
+use crate::refusal::{Refusal, invalid};
 use crate::replay::OldFeature;
-use crate::rule::PlacementCommand;
-use crate::services::format_interval;
-use crate::tiers::TierCommand;
-use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply, invalid};
+use crate::state::{ClusterState, Violation};
 
 /// Most lowerings that a refusal names.
 const NAMED_MAX: usize = 10;

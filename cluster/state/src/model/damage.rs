@@ -2,39 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
 use weft_proto::id::{SnapshotId, VolumeId};
 
-use super::{Operation, Source, SourceRole};
-use crate::invariants::Violation;
+use super::kind::Operation;
+use super::record::{Services, Snapshot};
+use super::sources::{Source, SourceRole};
+use crate::command::recovery::Doubt;
+use crate::command::services::ServiceCommand;
+use crate::command::{Command, Reply};
 use crate::labels::IN_DOUBT;
-use crate::map::Volume;
-use crate::services::{ServiceCommand, Services, Snapshot};
-use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply, invalid};
-
-/// Why a volume may lack acknowledged writes, which its replica, a backup or a snapshot may still have. Level 9.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Doubt {
-    /// A recovery has lacked drives.
-    Recovery,
-    /// A recovery has gone back to earlier contents.
-    Rewind,
-    /// An operator has given drives up.
-    Salvage,
-    /// All drives and data directories were restored from an image.
-    Rollback,
-}
-
-impl Doubt {
-    fn label(self) -> &'static str {
-        match self {
-            Self::Recovery => "recovery",
-            Self::Rewind => "rewind",
-            Self::Salvage => "salvage",
-            Self::Rollback => "rollback",
-        }
-    }
-}
+use crate::level::Feature;
+use crate::map::{ClusterMap, Volume};
+use crate::refusal::{Refusal, invalid};
+use crate::state::{ClusterState, Violation};
 
 impl Services {
     /// Whether the volume may lack writes, and no operator has accepted that. No automatic step may then overwrite or delete another
@@ -181,7 +161,7 @@ impl ClusterMap {
 
 impl ClusterState {
     /// Like [`ClusterMap::damage`], but leaves out a store that has no block of `volume`.
-    pub(crate) fn damage<'a>(&'a self, volume: &'a Volume) -> Vec<Damage<'a>> {
+    pub fn damage<'a>(&'a self, volume: &'a Volume) -> Vec<Damage<'a>> {
         self.map.damage_with(volume, None, self.all_sources(volume))
     }
 }

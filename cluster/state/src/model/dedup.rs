@@ -9,128 +9,13 @@ mod protection;
 #[cfg(test)]
 mod tests;
 
-use serde::{Deserialize, Serialize};
 use weft_proto::id::{PoolId, VolumeId};
 
-use crate::invariants::Violation;
-use crate::map::Volume;
-use crate::model::{Kind, Operation, Strength};
-use crate::services::{Base, Services};
-use crate::{ClusterMap, ClusterState};
-
-pub use commands::DedupCommand;
-
-/// The state of a pool's store of shared blocks, and of its passes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Store {
-    /// The number of the last pass that was requested.
-    pub requested: u64,
-    /// When that pass was requested, in seconds since 1970.
-    pub requested_at: u64,
-    /// The number of the last pass that has finished.
-    pub finished: u64,
-    /// The bytes that the running pass has listed and copied.
-    pub done_bytes: u64,
-    /// The result of the last pass.
-    pub last: Option<PassResult>,
-    /// A member was deleted or has got more parity, so the next pass should not wait for its period.
-    pub is_due: bool,
-    /// The store's owner last reported full redundancy and no damage.
-    ///
-    /// Only then may volumes drop their own copies of blocks. A successful read proves nothing, because an owner goes on
-    /// serving from its memory the blocks that the drives have lost.
-    pub is_sound: bool,
-    /// The failures that the store's bands could survive when the leader last examined them. A member drops its own copies
-    /// of blocks only if this strength covers the member's promise. Level 8.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub survives: Option<Strength>,
-    /// A member has dropped shared blocks since the last pass started, so a pass may free space. Level 8.
-    #[serde(skip_serializing_if = "crate::map::is_default")]
-    pub may_have_garbage: bool,
-    /// A volume has not joined because the store's bands were still too weak, so a pass is due once the bands are rewritten.
-    /// Level 8.
-    #[serde(skip_serializing_if = "crate::map::is_default")]
-    pub has_deferred_volumes: bool,
-}
-
-impl Store {
-    /// Whether a pass is running or waits for the store's owner.
-    #[must_use]
-    pub fn is_running(&self) -> bool {
-        self.requested > self.finished
-    }
-}
-
-/// The result of a de-duplication pass.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct PassResult {
-    /// When the pass was requested, in seconds since 1970.
-    pub started_at: u64,
-    /// How long the pass took.
-    pub seconds: u64,
-    /// The shared data in the store after the pass, before compression.
-    pub data_bytes: u64,
-    /// The size of the shared data after compression, in thousandths of its original size, if known.
-    pub stored_per_mille: Option<u16>,
-    /// The data that the pass read to compute fingerprints. The fingerprints of all other data were already known.
-    pub hashed_bytes: u64,
-    /// The number of volumes that did not respond or could not be read.
-    pub absent_volumes: u32,
-    /// The pool had no room for some of the duplicates.
-    pub lacked_room: bool,
-}
-
-/// A volume's state in de-duplication.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Sharing {
-    /// Counts the changes that owners have made to the other fields, so that a delayed command changes nothing.
-    pub serial: u64,
-    /// The store that the volume has joined.
-    pub(crate) store: Option<VolumeId>,
-    /// The snapshots of stores that the volume keeps from being deleted. The volume's root names at most one of these
-    /// snapshots.
-    pub(super) holds: Vec<Base>,
-    /// The UUID of the store's last snapshot whose matches the volume has processed.
-    pub matched: Option<[u8; 16]>,
-    /// Why the owner cannot copy shared blocks back into the volume.
-    pub obstacle: Option<Obstacle>,
-}
-
-impl Sharing {
-    /// Returns the store that the volume has joined, even if it has to leave that store.
-    #[must_use]
-    pub fn joined(&self) -> Option<VolumeId> {
-        self.store
-    }
-
-    /// Returns the held snapshots of stores. [`ClusterMap::all_sources`] has all volumes that hold the volume's bytes.
-    pub fn held_snapshots(&self) -> impl Iterator<Item = &Base> {
-        self.holds.iter()
-    }
-}
-
-/// Why shared blocks cannot be copied back.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Obstacle {
-    /// The pool has no room for the copies.
-    NoRoom,
-    /// The store has lost some of the shared blocks.
-    LostBlocks,
-}
-
-impl Obstacle {
-    /// Describes the obstacle for an operator.
-    #[must_use]
-    pub fn describe(self) -> &'static str {
-        match self {
-            Self::NoRoom => "the pool has no room for copies of its shared blocks",
-            Self::LostBlocks => "some of its shared blocks are lost",
-        }
-    }
-}
+use super::kind::{Kind, Operation};
+use super::record::Services;
+use crate::map::services::Base;
+use crate::map::{ClusterMap, Volume};
+use crate::state::{ClusterState, Violation};
 
 impl Services {
     /// Returns the snapshots of other volumes that the volume reads: its base, and the snapshots of a store that it holds.

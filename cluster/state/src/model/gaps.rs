@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 use weft_message::{Message, message};
 use weft_proto::id::VolumeId;
 
-use super::{Kind, Protection};
+use super::kind::Kind;
+use super::protection::Protection;
 use crate::map::Volume;
 
 /// Data of a volume that is not yet as the volume's settings promise.

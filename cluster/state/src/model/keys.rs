@@ -5,41 +5,16 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
 use weft_proto::id::VolumeId;
 
-use crate::command::NewVolume;
-use crate::map::Volume;
-use crate::model::Need;
+use super::record::Services;
+use super::sources::Need;
+use crate::command::{NewVolume, Reply};
+use crate::map::services::{WrappedKey, check_id};
+use crate::map::{ClusterMap, Volume};
+use crate::refusal::Refusal;
 use crate::replay::OldFeature;
-use crate::services::Services;
-use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid};
-
-/// A volume's key, encrypted with a cluster key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WrappedKey {
-    /// The ID of that cluster key.
-    pub cluster_key: String,
-    /// In Base64.
-    pub wrapped: String,
-}
-
-impl WrappedKey {
-    fn check(&self) -> Result<(), Refusal> {
-        check_id(&self.cluster_key)?;
-        match self.wrapped.len() {
-            1..=256 => Ok(()),
-            _ => Err(invalid("wrapped key", "1 to 256 characters")),
-        }
-    }
-}
-
-fn check_id(id: &str) -> Result<(), Refusal> {
-    let is_valid = id.len() == 16 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
-    is_valid
-        .then_some(())
-        .ok_or_else(|| invalid("key ID", "16 hexadecimal digits"))
-}
+use crate::state::ClusterState;
 
 impl ClusterMap {
     /// Returns the cluster keys that are needed, each with the volumes that need it.

@@ -3,9 +3,11 @@
 use weft_message::{Reason, message};
 use weft_proto::id::VolumeId;
 
-use crate::map::{Phase, Volume};
-use crate::services::Services;
-use crate::{ClusterMap, ClusterState, Refusal};
+use super::record::Services;
+use crate::level::Feature;
+use crate::map::{ClusterMap, Phase, Volume};
+use crate::refusal::Refusal;
+use crate::state::ClusterState;
 
 /// What a volume is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -163,7 +165,7 @@ impl Volume {
 
     /// Checks that the volume may be deleted. A recovered replica that never opens has no other way out.
     pub fn check_deletable(&self, map: &ClusterMap) -> Result<(), Refusal> {
-        if map.supports(crate::Feature::UnservedMembers) && self.has_unchecked_points() {
+        if map.supports(Feature::UnservedMembers) && self.has_unchecked_points() {
             return Ok(());
         }
         self.check_allows(Operation::Write)

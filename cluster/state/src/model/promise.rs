@@ -3,27 +3,14 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use weft_placement::DomainLevel;
 use weft_proto::band::Geometry;
 use weft_proto::id::PoolId;
 
-use crate::ClusterMap;
-use crate::map::{DomainLevel, Pool, Volume};
+use super::record::Strength;
+use crate::map::{ClusterMap, Pool, Volume};
 use crate::redundancy::Failures;
 use crate::rule::Limit;
-
-/// How many drives, or else servers, or else racks may be lost at once without a loss of data.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
-pub struct Strength {
-    /// Drives.
-    pub drives: u8,
-    /// Servers, each with all its drives.
-    pub servers: u8,
-    /// Racks. 0 unless the pool's failure domains are racks.
-    pub racks: u8,
-}
 
 impl Strength {
     /// Returns what a band with `m` parity shards survives if it keeps `limit`.
@@ -34,22 +21,6 @@ impl Strength {
             servers: domains(DomainLevel::Node),
             racks: domains(DomainLevel::Rack),
         }
-    }
-
-    /// Returns the failures that both survive.
-    #[must_use]
-    pub fn least(self, other: Self) -> Self {
-        Self {
-            drives: self.drives.min(other.drives),
-            servers: self.servers.min(other.servers),
-            racks: self.racks.min(other.racks),
-        }
-    }
-
-    /// Whether this survives every failure that `other` survives.
-    #[must_use]
-    pub fn covers(self, other: Self) -> bool {
-        self.least(other) == other
     }
 }
 

@@ -8,14 +8,17 @@ use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{IncarnationId, PoolId, VolumeId};
 use weft_proto::units::MIB;
 
+use super::gaps::{Cause, Closing, Gap};
 use super::promise::Promises;
+use super::record::Strength;
 use super::remedies::Remedies;
 use super::shapes::Shape;
-use super::{Cause, Closing, Gap, Source, SourceRole, Strength};
+use super::sources::{Source, SourceRole};
+use crate::defaults::is_default;
 use crate::layout::BandRecord;
-use crate::map::{Pool, Volume, is_default};
+use crate::map::{ClusterMap, Pool, Volume};
 use crate::report::Reports;
-use crate::{ClusterMap, ClusterState};
+use crate::state::ClusterState;
 
 /// The verdict on one volume. It covers the volume's own bands in all pools, its bases and their stores, and counts every
 /// drive as working: missing drives are the subject of [`Redundancy`](crate::redundancy::Redundancy).
@@ -252,11 +255,7 @@ impl ClusterState {
     }
 
     /// Returns the verdicts on `volumes` and on their sources.
-    pub(crate) fn protections_of(
-        &self,
-        volumes: &[&Volume],
-        reports: &Reports,
-    ) -> BTreeMap<VolumeId, Protection> {
+    pub fn protections_of(&self, volumes: &[&Volume], reports: &Reports) -> BTreeMap<VolumeId, Protection> {
         let has_sources = volumes.iter().any(|volume| self.sources(volume).next().is_some());
         let mut assessor = Assessor {
             remedies: has_sources.then(|| Remedies::plan(self, reports)),

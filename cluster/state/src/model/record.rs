@@ -3,18 +3,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_proto::compression::Compression;
 use weft_proto::filter::FilterSpec;
-use weft_proto::id::SnapshotId;
+use weft_proto::id::{ClusterId, SnapshotId, VolumeId};
+use weft_proto::nqn::Nqn;
 
-use super::Flattening;
+use crate::defaults::is_default;
 use crate::labels::{Labels, Selector};
-use crate::services::{
-    BackupSchedule, BackupStatus, Base, Filling, PartialQos, Qos, Reservations, Revert, Schedule, Sharing,
-    Snapshot, SnapshotState, Store, Trashed, WrappedKey, replication,
+use crate::map::options::StoredOptions;
+use crate::map::qos::{PartialQos, Qos};
+use crate::map::replication::{PointId, Replication};
+use crate::map::schedules::{BackupSchedule, BackupStatus, Schedule};
+use crate::map::security::Authors;
+use crate::map::services::{
+    Base, Filling, Flattening, Hold, Reservations, Revert, SnapshotState, Trashed, WrappedKey,
 };
-use crate::settings::StoredOptions;
 
 /// The data services of one volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +46,7 @@ pub struct Services {
     /// The volume's limits and weight.
     pub qos: Qos,
     /// The limits and weight that an administrator has set, and that a volume operator cannot exceed. Level 7.
-    #[serde(skip_serializing_if = "crate::map::is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub qos_ceiling: PartialQos,
     /// The NVMe registrations and the reservation of the volume's hosts.
     #[serde(skip_serializing_if = "Reservations::is_unused")]
@@ -73,23 +78,23 @@ pub struct Services {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub store: Option<Store>,
     /// The volume's state in de-duplication. Level 7.
-    #[serde(skip_serializing_if = "crate::map::is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub sharing: Sharing,
     /// The volume's filters, from the host's side down. They never change. Level 7.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub filters: Vec<FilterSpec>,
     /// The volume's further settings. Level 8.
-    #[serde(skip_serializing_if = "crate::map::is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub extra: StoredOptions,
     /// Why the clone is flattened. Level 8.
-    #[serde(skip_serializing_if = "crate::map::is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub flattening: Flattening,
     /// The volume's part in a replication to or from another site. Level 8.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub replication: Option<Box<replication::Replication>>,
+    pub replication: Option<Box<Replication>>,
     /// Who has made the volume's settings. Level 8.
-    #[serde(skip_serializing_if = "crate::map::is_default")]
-    pub authors: crate::security::authors::Authors,
+    #[serde(skip_serializing_if = "is_default")]
+    pub authors: Authors,
 }
 
 impl Services {
@@ -184,5 +189,253 @@ impl Services {
             snapshot.point().is_some()
         });
         services
+    }
+}
+
+/// A volume's contents at one point.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    /// The snapshot's name, unique among the volume's snapshots.
+    pub name: String,
+    /// The UUID of the snapshot's namespace.
+    pub uuid: [u8; 16],
+    /// When the snapshot was requested, in seconds since 1970.
+    pub created_at: u64,
+    /// The size of the volume at the time.
+    pub size_bytes: u64,
+    /// The owner's progress in taking the snapshot.
+    pub state: SnapshotState,
+    /// The group ID, which snapshots that were taken at one point share.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<u64>,
+    /// The interval of the schedule that has taken the snapshot and will delete it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) schedule: Option<u64>,
+    /// The hosts that may read the snapshot.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub allowed_hosts: BTreeSet<Nqn>,
+    /// The cluster's [uptime](crate::time) when a schedule took the snapshot. Negative if that was before uptime was
+    /// counted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uptime: Option<i64>,
+    /// The holds that keep the snapshot from being deleted, by name. Level 7.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub holds: BTreeMap<String, Hold>,
+    /// The snapshot is deleted as soon as nothing uses it. Level 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_temporary: bool,
+    /// The snapshot existed when its volume was salvaged, or while the volume had lost blocks. A snapshot's own lost blocks
+    /// are not counted. Level 7.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) may_lack_blocks: bool,
+    /// A schedule has taken the snapshot, and no schedule deletes it any more. Level 8.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) was_scheduled: bool,
+    /// An estimate of what the volume stored when the snapshot was taken, with its shared blocks and without parity. Level 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored_bytes: Option<u64>,
+    /// Set while the snapshot is a point of a replication. Level 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) point: Option<PointId>,
+    /// The snapshot was a demoted volume's final point, which the other site has never got. It stays when the point is retired.
+    /// Level 8.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_diverged: bool,
+}
+
+impl Snapshot {
+    /// Returns a snapshot that its owner has yet to take.
+    pub(crate) fn requested(name: String, uuid: [u8; 16], created_at: u64, size_bytes: u64) -> Self {
+        Self {
+            name,
+            uuid,
+            created_at,
+            size_bytes,
+            state: SnapshotState::Requested,
+            group: None,
+            schedule: None,
+            allowed_hosts: BTreeSet::new(),
+            uptime: None,
+            holds: BTreeMap::new(),
+            is_temporary: false,
+            may_lack_blocks: false,
+            was_scheduled: false,
+            stored_bytes: None,
+            point: None,
+            is_diverged: false,
+        }
+    }
+
+    /// Whether the snapshot can be read, cloned and reverted to.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.state == SnapshotState::Ready
+    }
+
+    /// Returns the NQN of the subsystem that presents the snapshot.
+    #[must_use]
+    pub fn subnqn(&self, cluster: ClusterId) -> Nqn {
+        let uuid = u128::from_be_bytes(self.uuid);
+        let nqn = format!("nqn.2026-11.io.weft:{cluster}:snapshot:{uuid:032x}");
+        nqn.parse().expect("two UUIDs make an NQN of less than 223 bytes")
+    }
+
+    /// Returns the interval of the schedule that will delete the snapshot.
+    #[must_use]
+    pub fn schedule(&self) -> Option<u64> {
+        self.schedule
+    }
+
+    /// Returns the point of a replication that the snapshot is.
+    #[must_use]
+    pub fn point(&self) -> Option<PointId> {
+        self.point
+    }
+
+    /// Ends the snapshot's point, and leaves the snapshot to the user.
+    pub(super) fn forget_point(&mut self) {
+        self.point = None;
+    }
+}
+
+/// The state of a pool's store of shared blocks, and of its passes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Store {
+    /// The number of the last pass that was requested.
+    pub requested: u64,
+    /// When that pass was requested, in seconds since 1970.
+    pub requested_at: u64,
+    /// The number of the last pass that has finished.
+    pub finished: u64,
+    /// The bytes that the running pass has listed and copied.
+    pub done_bytes: u64,
+    /// The result of the last pass.
+    pub last: Option<PassResult>,
+    /// A member was deleted or has got more parity, so the next pass should not wait for its period.
+    pub is_due: bool,
+    /// The store's owner last reported full redundancy and no damage.
+    ///
+    /// Only then may volumes drop their own copies of blocks. A successful read proves nothing, because an owner goes on
+    /// serving from its memory the blocks that the drives have lost.
+    pub is_sound: bool,
+    /// The failures that the store's bands could survive when the leader last examined them. A member drops its own copies
+    /// of blocks only if this strength covers the member's promise. Level 8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub survives: Option<Strength>,
+    /// A member has dropped shared blocks since the last pass started, so a pass may free space. Level 8.
+    #[serde(skip_serializing_if = "crate::defaults::is_default")]
+    pub may_have_garbage: bool,
+    /// A volume has not joined because the store's bands were still too weak, so a pass is due once the bands are rewritten.
+    /// Level 8.
+    #[serde(skip_serializing_if = "crate::defaults::is_default")]
+    pub has_deferred_volumes: bool,
+}
+
+impl Store {
+    /// Whether a pass is running or waits for the store's owner.
+    #[must_use]
+    pub fn is_running(&self) -> bool {
+        self.requested > self.finished
+    }
+}
+
+/// The result of a de-duplication pass.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PassResult {
+    /// When the pass was requested, in seconds since 1970.
+    pub started_at: u64,
+    /// How long the pass took.
+    pub seconds: u64,
+    /// The shared data in the store after the pass, before compression.
+    pub data_bytes: u64,
+    /// The size of the shared data after compression, in thousandths of its original size, if known.
+    pub stored_per_mille: Option<u16>,
+    /// The data that the pass read to compute fingerprints. The fingerprints of all other data were already known.
+    pub hashed_bytes: u64,
+    /// The number of volumes that did not respond or could not be read.
+    pub absent_volumes: u32,
+    /// The pool had no room for some of the duplicates.
+    pub lacked_room: bool,
+}
+
+/// A volume's state in de-duplication.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Sharing {
+    /// Counts the changes that owners have made to the other fields, so that a delayed command changes nothing.
+    pub serial: u64,
+    /// The store that the volume has joined.
+    pub(crate) store: Option<VolumeId>,
+    /// The snapshots of stores that the volume keeps from being deleted. The volume's root names at most one of these
+    /// snapshots.
+    pub(super) holds: Vec<Base>,
+    /// The UUID of the store's last snapshot whose matches the volume has processed.
+    pub matched: Option<[u8; 16]>,
+    /// Why the owner cannot copy shared blocks back into the volume.
+    pub obstacle: Option<Obstacle>,
+}
+
+impl Sharing {
+    /// Returns the store that the volume has joined, even if it has to leave that store.
+    #[must_use]
+    pub fn joined(&self) -> Option<VolumeId> {
+        self.store
+    }
+
+    /// Returns the held snapshots of stores. [`ClusterMap::all_sources`] has all volumes that hold the volume's bytes.
+    pub fn held_snapshots(&self) -> impl Iterator<Item = &Base> {
+        self.holds.iter()
+    }
+}
+
+/// Why shared blocks cannot be copied back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Obstacle {
+    /// The pool has no room for the copies.
+    NoRoom,
+    /// The store has lost some of the shared blocks.
+    LostBlocks,
+}
+
+impl Obstacle {
+    /// Describes the obstacle for an operator.
+    #[must_use]
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::NoRoom => "the pool has no room for copies of its shared blocks",
+            Self::LostBlocks => "some of its shared blocks are lost",
+        }
+    }
+}
+
+/// How many drives, or else servers, or else racks may be lost at once without a loss of data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Strength {
+    /// Drives.
+    pub drives: u8,
+    /// Servers, each with all its drives.
+    pub servers: u8,
+    /// Racks. 0 unless the pool's failure domains are racks.
+    pub racks: u8,
+}
+
+impl Strength {
+    /// Returns the failures that both survive.
+    #[must_use]
+    pub fn least(self, other: Self) -> Self {
+        Self {
+            drives: self.drives.min(other.drives),
+            servers: self.servers.min(other.servers),
+            racks: self.racks.min(other.racks),
+        }
+    }
+
+    /// Whether this survives every failure that `other` survives.
+    #[must_use]
+    pub fn covers(self, other: Self) -> bool {
+        self.least(other) == other
     }
 }

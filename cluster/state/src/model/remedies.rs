@@ -6,51 +6,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
 use weft_proto::band::Geometry;
 use weft_proto::id::{PoolId, VolumeId};
 
+use super::gaps::{Cause, Closing, Gap};
+use super::kind::Operation;
 use super::promise::Promises;
-use super::{Cause, Closing, Gap, Operation, SourceRole, Strength};
-use crate::map::{Pool, Volume, is_default};
-use crate::report::Reports;
-use crate::report::owner_report;
-use crate::services::{Obstacle, ServiceCommand};
-use crate::{ClusterMap, ClusterState, Command, Refusal, Reply};
+use super::record::{Obstacle, Strength};
+use super::sources::SourceRole;
+use crate::command::services::{GapCommand, ServiceCommand};
+use crate::command::{Command, Reply};
+use crate::map::{ClusterMap, Pool, Volume};
+use crate::refusal::Refusal;
+use crate::report::{Reports, owner_report};
+use crate::state::ClusterState;
 
 /// Most clones of one pool that the leader flattens at once. The limit lets each flattening finish soon. Guessed.
 const FLATTENINGS_MAX: usize = 4;
-
-/// Why a clone is flattened. Level 8.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Flattening {
-    /// The clone was moved to another pool, so its inherited data should be in that pool too.
-    #[serde(skip_serializing_if = "is_default")]
-    pub follows_move: bool,
-    /// The value of `follows_move` before the move that can still be cancelled.
-    #[serde(skip_serializing_if = "is_default")]
-    pub followed_earlier_move: bool,
-    /// The leader has started the flattening. The flattening runs within the healing budget, and stops if the gap
-    /// disappears.
-    #[serde(skip_serializing_if = "is_default")]
-    pub closes_gap: bool,
-    /// The UUID of the snapshot that was the volume's base before the flattening. The UUID identifies a repeated request to
-    /// create the clone.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub former_base: Option<[u8; 16]>,
-}
-
-/// A decision of the leader about a gap. `apply` checks that the decision is still due. Level 8.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum GapCommand {
-    /// Flattens a clone whose base will not meet the clone's settings.
-    Flatten(VolumeId),
-    /// Stops a flattening that the leader has started, because it is no longer needed or allowed.
-    StopFlattening(VolumeId),
-    /// Makes a member copy its blocks back from a store that cannot get the member's protection.
-    LeaveStore(VolumeId),
-}
 
 impl From<GapCommand> for Command {
     fn from(command: GapCommand) -> Self {
@@ -463,7 +435,7 @@ impl<'a> Planner<'a> {
 
 impl ClusterState {
     /// Returns the commands that close gaps. A command that does not take effect is returned again by the next call.
-    pub(crate) fn due_remedies(&self, reports: &Reports) -> Vec<Command> {
+    pub fn due_remedies(&self, reports: &Reports) -> Vec<Command> {
         if self.is_restoring() {
             return Vec::new();
         }

@@ -3,13 +3,13 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use weft_placement::DomainLevel;
 use weft_proto::band::{Band, DriveClass, Geometry};
 use weft_proto::id::{Epoch, NodeId, VolumeId};
 
-use super::Strength;
-use crate::invariants::Violation;
-use crate::map::{DomainLevel, Drive, Pool};
-use crate::{ClusterMap, ClusterState};
+use super::record::Strength;
+use crate::map::{ClusterMap, Drive, Pool};
+use crate::state::{ClusterState, Violation};
 
 /// What bands have in common that are equally safe, and lie in the same pools.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -3,10 +3,10 @@
 use weft_proto::filter::FilterSpec;
 use weft_proto::id::VolumeId;
 
-use crate::map::Volume;
+use crate::map::services::Base;
+use crate::map::{ClusterMap, Volume};
 use crate::replay::OldFeature;
-use crate::services::Base;
-use crate::{ClusterMap, ClusterState};
+use crate::state::ClusterState;
 
 /// Why a volume reads from another volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,7 +111,7 @@ impl ClusterState {
     }
 
     /// Returns the size of the volume's blocks in a store, by its last root. It is 0 only if there is no such block.
-    pub(crate) fn shared_bytes(&self, id: VolumeId) -> Option<u64> {
+    pub fn shared_bytes(&self, id: VolumeId) -> Option<u64> {
         Some(self.layouts.get(&id)?.usage?.published.shared_bytes)
     }
 }

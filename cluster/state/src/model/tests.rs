@@ -4,20 +4,26 @@ mod consent;
 mod gaps;
 mod stores;
 
+use weft_placement::{DomainLevel, DriveClass};
 use weft_proto::band::{Geometry, Tier};
 use weft_proto::id::{NodeId, PoolId, SnapshotId, StripeNumber, VolumeId};
 use weft_proto::space::SpaceUsage;
 use weft_proto::units::MIB;
 
-use super::*;
-use crate::command::{NewPool, NewVolume};
+use super::gaps::{Cause, Closing};
+use super::protection::Protection;
+use super::record::{Services, Strength};
+use crate::command::pools::TierCommand;
+use crate::command::services::ServiceCommand;
+use crate::command::{Command, NewPool, NewVolume, Reply};
 use crate::health::{self, Code, RaftView, Severity};
-use crate::map::{DomainLevel, DriveClass, Phase};
+use crate::level::Level;
+use crate::map::Phase;
+use crate::map::pool::FastPool;
+use crate::map::services::{Base, WrappedKey};
 use crate::report::{AgentReport, Reports};
-use crate::services::{ServiceCommand, WrappedKey};
-use crate::tests::{Checked, geometry, new_volume};
-use crate::tiers::TierCommand;
-use crate::{Command, Level, Reply};
+use crate::state::ClusterState;
+use crate::tests::{Checked, geometry, new_node, new_volume};
 
 const POOL: PoolId = PoolId(1);
 
@@ -232,7 +238,7 @@ fn fast_bands_of_a_former_code_are_a_gap_and_keep_their_pool() {
             fast_pool,
         })
     };
-    cluster.accept(set_fast(Some(crate::tiers::FastPool {
+    cluster.accept(set_fast(Some(FastPool {
         pool: fast,
         may_be_weaker: false,
     })));
@@ -272,7 +278,7 @@ fn a_server_that_changes_its_rack_changes_the_verdict() {
     }));
     assert_eq!(cluster.verdict(volume).achieved.racks, 1);
     for node in 1..=4 {
-        let mut update = crate::tests::new_node(node);
+        let mut update = new_node(node);
         update.rack = Some("one".into());
         let node = NodeId(node);
         cluster.accept(Command::UpdateNode { node, update });
@@ -288,12 +294,12 @@ fn a_loaded_state_gives_the_verdicts_of_a_running_one() {
     cluster.clone_as(base, described("clone", geometry(2, 1)), None);
     let mut stored = Vec::new();
     ciborium::into_writer(&cluster.state, &mut stored).unwrap();
-    let loaded: crate::ClusterState = ciborium::from_reader(&stored[..]).unwrap();
+    let loaded: ClusterState = ciborium::from_reader(&stored[..]).unwrap();
     let reports = cluster.reports_of(MIB);
     assert_eq!(loaded.protections(&reports), cluster.state.protections(&reports));
 }
 
-impl crate::services::Services {
+impl Services {
     pub(crate) fn encrypt_with(&mut self, cluster_key: &str, wrapped: &str) {
         self.key = Some(WrappedKey {
             cluster_key: cluster_key.into(),
@@ -301,7 +307,7 @@ impl crate::services::Services {
         });
     }
 
-    pub(crate) fn share_with(&mut self, hold: crate::services::Base) {
+    pub(crate) fn share_with(&mut self, hold: Base) {
         self.sharing.holds.push(hold);
     }
 }

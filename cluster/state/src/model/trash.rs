@@ -3,41 +3,23 @@
 //! A volume in the trash is owned, healed and scrubbed like any other. It has no hosts, and another name, so that its own
 //! is free again.
 
-use serde::{Deserialize, Serialize};
 use weft_proto::id::{PoolId, VolumeId};
 
-use super::{Kind, Operation};
-use crate::services::{ServiceCommand, Services, format_interval};
-use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid, names};
+use super::kind::{Kind, Operation};
+use super::record::Services;
+use crate::command::Reply;
+use crate::command::services::ServiceCommand;
+use crate::map::ClusterMap;
+use crate::map::schedules::format_interval;
+use crate::map::services::Trashed;
+use crate::names;
+use crate::refusal::{Refusal, invalid};
+use crate::state::ClusterState;
 
 const PERIOD_SECONDS_MAX: u64 = 366 * 86_400;
 
 /// Bytes of a name that are kept before the suffix.
 const STEM_BYTES: usize = 80;
-
-/// What is known of a deletion.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trashed {
-    /// The name that the volume had.
-    pub name: String,
-    /// When it was deleted, in seconds since 1970.
-    pub at: u64,
-    /// From when on it is purged, as soon as it has no clones.
-    pub until: u64,
-    /// The cluster's [uptime](crate::time) shortly after the deletion. Level 7.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub uptime: Option<u64>,
-}
-
-impl Trashed {
-    /// Returns the uptime at which its period ends, once that has started.
-    pub(crate) fn retained_until(&self) -> Option<u64> {
-        match self.until.saturating_sub(self.at) {
-            0 => Some(0),
-            period => Some(self.uptime?.saturating_add(period)),
-        }
-    }
-}
 
 impl Services {
     /// Returns what is known of the deletion of a volume in the trash.

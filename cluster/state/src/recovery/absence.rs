@@ -1,30 +1,11 @@
 //! The record of the drives that a recovery did not find, which lets a later recovery use their data
 //! (`docs/design/recovery.md`, "Drives that return").
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
+use weft_proto::id::{DriveId, DriveUuid};
 
-use serde::{Deserialize, Serialize};
-use weft_proto::id::{BandId, DriveId, DriveUuid, Epoch, VolumeId};
-
-use crate::map::{ClusterMap, Drive, DriveState};
-
-/// The drives that one recovery did not find, and the volumes that may depend on these drives.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Absence {
-    /// The generation that the recovery began.
-    pub generation: u64,
-    /// The UUID in each drive's label, or `None` if no catalog listed the drive. The map has the drive under a random UUID.
-    pub drives: BTreeMap<DriveId, Option<DriveUuid>>,
-    /// Bands from this ID on were granted after the recovery.
-    pub first_band: BandId,
-    /// The volumes that were restored as doubtful, each with the epoch of its root.
-    pub doubtful: BTreeMap<VolumeId, Epoch>,
-    /// The volumes that could not be restored.
-    pub lost: BTreeSet<VolumeId>,
-    /// The IDs that the missing servers may have given to volumes while they ran alone.
-    pub unknown: Range<VolumeId>,
-}
+use crate::ClusterMap;
+use crate::map::cluster::Absence;
+use crate::map::{Drive, DriveState};
 
 /// What a label says about its drive's identity.
 #[derive(Clone, Copy, Debug)]
@@ -38,18 +19,6 @@ pub struct DriveIdentity {
 }
 
 impl Absence {
-    /// Whether the recovery may have lost acknowledged writes.
-    #[must_use]
-    pub fn has_losses(&self) -> bool {
-        !self.doubtful.is_empty() || !self.lost.is_empty() || !self.unknown.is_empty()
-    }
-
-    /// Whether the recovery may have failed to restore `volume`.
-    #[must_use]
-    pub fn may_have_dropped(&self, volume: VolumeId) -> bool {
-        self.lost.contains(&volume) || self.unknown.contains(&volume)
-    }
-
     /// Returns the ID under which the recovery restored `drive` as failed.
     #[must_use]
     pub fn id_of(&self, drive: DriveIdentity) -> Option<DriveId> {

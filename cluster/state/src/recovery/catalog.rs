@@ -2,107 +2,16 @@
 //!
 //! A later release may add fields, which this one ignores. It must not remove or redefine any.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-use weft_proto::id::{DriveId, DriveUuid, MapVersion, NodeId, PoolId, VolumeId};
-use weft_proto::media::{IndirectionUnit, Zones};
-use weft_proto::nqn::Nqn;
+use weft_proto::id::VolumeId;
 
-use crate::Feature;
-use crate::constants::Constants;
-use crate::healing::Policy;
-use crate::hosts::HostRecord;
-use crate::labels::Selector;
-use crate::map::{Cluster, ClusterMap, DriveClass, DriveHome, DriveState, Pool, Volume};
+use crate::command::recovery::{Catalog, CatalogDrive, CatalogNode, VolumeRecord};
+use crate::map::hosts::{Holder, Requirement};
+use crate::map::{DriveState, Pool, Volume};
 use crate::model::Operation;
 use crate::replay::OldFeature;
-use crate::secrets::{Holder, Requirement};
-use crate::services::{Selection, Services};
-
-/// The part of the map that describes the cluster and seldom changes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Catalog {
-    /// The version of the map from which it was taken.
-    pub version: MapVersion,
-    /// Identity, keys and settings.
-    pub cluster: Cluster,
-    /// The servers.
-    pub nodes: Vec<CatalogNode>,
-    /// The drives that are not removed.
-    pub drives: Vec<CatalogDrive>,
-    /// Those of them that are out of service and hold no data, so that their absence hides nothing.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub evacuated: BTreeSet<DriveId>,
-    /// The pools.
-    pub pools: Vec<Pool>,
-    /// The healing policy.
-    pub policy: Policy,
-    /// The constants of `apply`.
-    pub constants: Constants,
-    /// The volumes that exist.
-    pub volumes: BTreeSet<VolumeId>,
-    /// The parity of each of them, or of its next code if that has less. Missing drives may hide the roots that tell it.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub parity: BTreeMap<VolumeId, u8>,
-    /// The pool of each of them that has been in another. Missing drives may hide the roots that tell it.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub moved: BTreeMap<VolumeId, PoolId>,
-    /// The highest volume that is known to have existed. Those up to it that are not in `volumes` were deleted.
-    pub last_volume: VolumeId,
-    /// `volumes` has only those that its agent knew of.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_partial: bool,
-    /// Whether the cluster requires certificates.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_secure: bool,
-    /// Whether every host must have a secret.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub requires_host_secrets: bool,
-    /// Whether only the roots say what hosts have to prove, and [`Self::authentication`] has only external targets.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub omits_hosts: bool,
-    /// The schedules that select volumes by their labels.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub selections: BTreeMap<Selector, Selection>,
-    /// Who has to authenticate. The drives hold none of the secrets. From level 7 on adapters are only in the roots of
-    /// their volumes, since a label has no room for them all.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub authentication: BTreeMap<Holder, Requirement>,
-}
-
-/// A server in a [`Catalog`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "as in `Node`")]
-pub struct CatalogNode {
-    pub id: NodeId,
-    pub name: String,
-    pub rack: Option<String>,
-    pub control_address: String,
-    pub nvme_address: String,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub witness: bool,
-}
-
-/// A drive in a [`Catalog`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "as in `Drive`")]
-pub struct CatalogDrive {
-    pub id: DriveId,
-    pub uuid: DriveUuid,
-    pub name: String,
-    pub home: DriveHome,
-    pub class: DriveClass,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_rotational: bool,
-    #[serde(default, skip_serializing_if = "IndirectionUnit::is_block")]
-    pub indirection_unit: IndirectionUnit,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub zones: Option<Zones>,
-    pub start_mib: u32,
-    pub end_mib: u32,
-    pub registrants_max: u32,
-}
+use crate::{ClusterMap, Feature};
 
 impl Catalog {
     /// Returns the catalog of `map`, or `None` before `Init`. `last_volume` is that of an earlier catalog, if any.
@@ -194,43 +103,6 @@ impl Catalog {
             ),
         })
     }
-
-    /// Whether the two differ in nothing but their versions.
-    #[must_use]
-    pub fn says_the_same(&self, other: &Self) -> bool {
-        *self
-            == Self {
-                version: self.version,
-                ..other.clone()
-            }
-    }
-
-    /// Whether `volume` was deleted before this catalog was taken.
-    #[must_use]
-    pub fn has_deleted(&self, volume: VolumeId) -> bool {
-        !self.is_partial && volume <= self.last_volume && !self.volumes.contains(&volume)
-    }
-}
-
-/// What a root holds of its volume besides name, size and geometry.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "as in `Volume`")]
-pub struct VolumeRecord {
-    pub uuid: [u8; 16],
-    pub subnqn: Nqn,
-    pub block_bytes: u32,
-    pub pool: PoolId,
-    pub allowed_hosts: BTreeSet<Nqn>,
-    /// The allowed hosts that have to authenticate.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub authentication: BTreeMap<Holder, Requirement>,
-    /// The records of the allowed hosts. Level 9.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub hosts: BTreeMap<Nqn, HostRecord>,
-    #[serde(default, skip_serializing_if = "Services::is_unused")]
-    pub services: Services,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub was_moved: bool,
 }
 
 impl VolumeRecord {
@@ -245,22 +117,6 @@ impl VolumeRecord {
                 .filter_map(|host| Some((host.clone(), map.hosts.get(host)?.clone())))
                 .collect(),
             ..Self::of(volume)
-        }
-    }
-
-    /// Returns the record of `volume`, without [`Self::authentication`] and [`Self::hosts`].
-    #[must_use]
-    pub fn of(volume: &Volume) -> Self {
-        Self {
-            uuid: volume.uuid,
-            subnqn: volume.subnqn.clone(),
-            block_bytes: volume.block_bytes,
-            pool: volume.pool,
-            allowed_hosts: volume.allowed_hosts.clone(),
-            authentication: BTreeMap::new(),
-            hosts: BTreeMap::new(),
-            services: volume.services.for_root(),
-            was_moved: volume.tiers.was_moved,
         }
     }
 }

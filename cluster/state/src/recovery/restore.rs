@@ -2,65 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
 use weft_message::message;
-use weft_proto::band::{Band, Geometry, RootPointer};
-use weft_proto::id::{DriveId, Epoch, IncarnationId, LayerId, NodeId, StripeNumber, VolumeId};
+use weft_proto::band::Band;
+use weft_proto::id::{DriveId, IncarnationId, NodeId};
 
-use super::{Catalog, VolumeRecord};
+use crate::command::recovery::{RestoredCluster, RestoredVolume};
 use crate::layout::{BandRecord, DriveChunks, VolumeLayout};
+use crate::map::scrub::ScrubState;
+use crate::map::volume::VolumeTiers;
 use crate::map::{
     Drive, DriveCondition, DriveHome, DriveState, Node, NodeState, Owner, Phase, Presentation, Volume,
 };
-use crate::model::Doubt;
-use crate::scrub::ScrubState;
 use crate::space::DriveSpace;
-use crate::tiers::VolumeTiers;
 use crate::{ClusterState, Feature, NextIds, Refusal, Reply, invalid, invariants};
 
 /// Stands for every incarnation of earlier generations. It is in no map, and so counts as fenced everywhere.
 const FORMER_WRITER: IncarnationId = IncarnationId(0);
-
-/// Everything but the volumes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestoredCluster {
-    /// Nodes, drives, pools and policy. A node that the state has already stays as it is.
-    pub catalog: Catalog,
-    /// The drives that the recovery did not find. They are restored as failed.
-    pub missing: BTreeSet<DriveId>,
-    /// The next identifiers, above all that the drives may hold.
-    pub next: NextIds,
-}
-
-/// A volume as its newest root describes it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestoredVolume {
-    /// As in the headers of its stripes.
-    pub id: VolumeId,
-    /// Unique among the restored volumes.
-    pub name: String,
-    /// Its size.
-    pub size_bytes: u64,
-    /// The geometry of new bands.
-    pub geometry: Geometry,
-    /// As in the headers of its stripes.
-    pub layer: LayerId,
-    /// How hosts see it.
-    pub record: VolumeRecord,
-    /// Above every epoch that the drives may hold.
-    pub epoch: Epoch,
-    /// The root. The first owner recovers the epoch of its band.
-    pub root: RootPointer,
-    /// The band that the root lies in.
-    pub root_band: Band,
-    /// The version that the root states.
-    pub root_version: u64,
-    /// Where earlier epochs ended.
-    pub ended: Vec<(Epoch, StripeNumber)>,
-    /// Why the volume may lack writes. Level 9.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub doubt: Option<Doubt>,
-}
 
 impl ClusterState {
     /// Whether `weft recover` has begun a generation, and no agent serves in it yet.

@@ -1,11 +1,14 @@
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use weft_proto::band::{BandPurpose, ChunkSize};
-use weft_proto::id::{BandId, Epoch, VolumeId};
+use weft_proto::band::{Band, BandPurpose, ChunkSize, GrantMark};
+use weft_proto::id::{BandId, DriveId, Epoch, VolumeId};
 
-use super::*;
+use super::absence::DriveIdentity;
+use crate::bands::BandPage;
+use crate::command::recovery::{Catalog, RecoveryCommand, RestoredCluster, RestoredVolume, VolumeRecord};
+use crate::map::cluster::Absence;
 use crate::tests::Checked;
-use crate::{BandPage, Level, NextIds};
+use crate::{ClusterMap, ClusterState, Command, Level, NextIds, Reply};
 
 /// A cluster whose volume has had a band granted on drives 1 and 2.
 fn serving() -> (Checked, VolumeId, Band) {
@@ -204,7 +207,8 @@ fn a_catalog_tells_deleted_volumes_from_newer_ones() {
 
 #[test]
 fn without_a_catalog_the_root_says_which_hosts_need_a_secret() {
-    use crate::secrets::{Holder, Kind, Secret, SecretChange, SecretCommand};
+    use crate::command::hosts::{Secret, SecretChange, SecretCommand};
+    use crate::map::hosts::{Holder, Kind};
 
     let (mut cluster, volume, _) = serving();
     let raise = Command::RaiseLevel {

@@ -3,12 +3,12 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use weft_placement::{Domain, DomainLevel};
 use weft_proto::band::{Band, Geometry};
 use weft_proto::id::DriveId;
 
 use super::{Failures, MissingDrives, Redundancy};
-use crate::ClusterMap;
-use crate::map::{Domain, DomainLevel, Pool};
+use crate::map::{ClusterMap, Pool};
 use crate::rule::{Limit, Rule};
 
 /// The failure domains of a pool's working drives. Build it once, and assess many bands with it.

@@ -1,52 +1,16 @@
 //! The commands that set a pool's placement rule, and record when its bands keep it.
 
-use serde::{Deserialize, Serialize};
+use weft_placement::DomainLevel;
 use weft_proto::band::{Band, PARITY_SHARDS_MAX};
-use weft_proto::id::{NodeId, PoolId};
+use weft_proto::id::PoolId;
 
 use super::EXPOSED_SERVERS_MAX;
-use crate::command::NewPool;
-use crate::map::{DomainLevel, Pool};
+use crate::command::pools::PlacementCommand;
+use crate::command::{Command, Reply};
+use crate::map::{ClusterMap, Pool};
+use crate::refusal::{Refusal, invalid};
 use crate::replay::OldFeature;
-use crate::tiers::TierCommand;
-use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid};
-
-/// A change to the placement of data.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum PlacementCommand {
-    /// Creates a pool whose bands may have several columns in one failure domain.
-    CreatePool {
-        /// The pool.
-        new: NewPool,
-        /// As [`Pool::shards_per_domain`].
-        shards_per_domain: u8,
-    },
-    /// Creates a pool whose default geometry follows the number of servers.
-    CreateAutomaticPool(NewPool),
-    /// Changes a pool's rule, if its volumes still fit. Their owners then move the columns that break it.
-    SetRule {
-        /// The pool.
-        pool: PoolId,
-        /// The new [`Pool::domain`], if it changes.
-        domain: Option<DomainLevel>,
-        /// The new [`Pool::shards_per_domain`], if it changes.
-        shards_per_domain: Option<u8>,
-    },
-    /// Makes a node a witness, or an ordinary node again.
-    SetWitness {
-        /// The node.
-        node: NodeId,
-        /// Whether it is to be a witness.
-        witness: bool,
-    },
-    /// Clears [`Pool::may_exceed_limit`], if that is true of no band any more. The leader proposes it.
-    FinishSeparation {
-        /// The pool.
-        pool: PoolId,
-    },
-    /// Changes the drives that a pool or a volume uses.
-    Tier(TierCommand),
-}
+use crate::state::ClusterState;
 
 impl From<PlacementCommand> for Command {
     fn from(command: PlacementCommand) -> Self {
@@ -136,7 +100,7 @@ impl ClusterState {
 
     /// Whether [`Pool::may_exceed_limit`] is set and can be cleared. On one or two servers it stays, since it would soon
     /// be set again.
-    pub(crate) fn has_finished_separation(&self, pool: &Pool) -> bool {
+    pub fn has_finished_separation(&self, pool: &Pool) -> bool {
         pool.may_exceed_limit
             && self.map.servers_up_to_three(pool) > EXPOSED_SERVERS_MAX
             && !self

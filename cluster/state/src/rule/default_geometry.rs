@@ -2,8 +2,8 @@
 
 use weft_proto::band::Geometry;
 
-use crate::map::Pool;
-use crate::{ClusterMap, ClusterState};
+use crate::map::{ClusterMap, Pool};
+use crate::state::ClusterState;
 
 /// The geometry of six servers and more, and of a pool that is created without naming one.
 const WIDE: Geometry = Geometry { k: 4, m: 2 };

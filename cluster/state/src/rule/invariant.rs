@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use weft_placement::{DomainLevel, Home};
 use weft_proto::band::{Band, Geometry};
 
-use crate::invariants::Violation;
-use crate::map::{DomainLevel, Drive, Home, Pool};
+use crate::map::{ClusterMap, Drive, Pool};
 use crate::replay::OldFeature;
-use crate::{ClusterMap, ClusterState};
+use crate::state::{ClusterState, Violation};
 
 /// A new band survives any one server, unless its pool lacks the servers for that. A replacement never makes a band
 /// depend on one server.

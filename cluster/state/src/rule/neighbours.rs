@@ -1,11 +1,11 @@
 //! Where one column of a band may move, given where the others lie.
 
+use weft_placement::Domain;
 use weft_proto::band::Band;
 use weft_proto::id::DriveId;
 
-use super::Limit;
-use crate::ClusterMap;
-use crate::map::{Domain, Drive};
+use super::spread::Limit;
+use crate::map::{ClusterMap, Drive};
 use crate::replay::OldFeature;
 
 /// The columns of a band that stay while one is replaced. Missing columns count, since their drives may return.
@@ -58,7 +58,7 @@ impl<'a> Neighbours<'a> {
     }
 
     /// Returns the limit within which placement finds the drives that [`Self::permits`].
-    pub(crate) fn permitted_limit(&self) -> Limit {
+    pub fn permitted_limit(&self) -> Limit {
         Limit {
             shards: self.permitted as u8 + 1,
             ..self.limit

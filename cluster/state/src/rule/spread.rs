@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use weft_placement::{Domain, DomainLevel};
 use weft_proto::band::PARITY_SHARDS_MAX;
-
-use super::Limit;
-use crate::map::{Domain, DomainLevel};
 
 /// How some drives are spread over failure domains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,5 +45,30 @@ impl Spread {
 
     pub(crate) fn domains(self) -> usize {
         self.domains_with[0]
+    }
+}
+
+/// How many columns of one band may lie in one failure domain. They are always on distinct drives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limit {
+    /// The level of the failure domains.
+    pub level: DomainLevel,
+    /// Most columns in each, at least 1.
+    pub shards: u8,
+}
+
+impl Limit {
+    /// Any distinct drives will do.
+    pub(crate) const DRIVES: Self = Self {
+        level: DomainLevel::Drive,
+        shards: 1,
+    };
+
+    /// Returns the highest limit at this level with which a band of `m` parity shards survives one domain.
+    pub(crate) fn highest(self, m: u8) -> Self {
+        Self {
+            shards: m.max(1),
+            ..self
+        }
     }
 }

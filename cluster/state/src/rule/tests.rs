@@ -5,16 +5,20 @@ mod tolerance;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weft_placement::{DomainLevel, DriveClass};
 use weft_proto::band::{Band, BandPurpose, ChunkSize, Geometry};
 use weft_proto::id::{DriveId, DriveUuid, IncarnationId, NodeId, PoolId, StripeNumber, VolumeId};
 
-use super::{Limit, PlacementCommand};
-use crate::command::{BandProposal, NewDrive, NewPool, NewVolume, ReplacementRequest};
-use crate::healing::HealCommand;
-use crate::map::{DomainLevel, DriveClass, DriveCondition, DriveHome, DriveState, Origin, Pool};
-use crate::propose::{BandRequest, propose_bands, propose_replacement};
+use super::spread::Limit;
+use crate::command::BandRequest;
+use crate::command::drives::HealCommand;
+use crate::command::pools::PlacementCommand;
+use crate::command::{BandProposal, Command, NewDrive, NewPool, NewVolume, ReplacementRequest, Reply};
+use crate::leader::propose::{propose_bands, propose_replacement};
+use crate::level::Level;
+use crate::map::{DriveCondition, DriveHome, DriveState, Origin, Pool};
+use crate::refusal::Refusal;
 use crate::tests::{Checked, geometry, new_node, new_volume};
-use crate::{Command, Level, Refusal, Reply};
 
 const POOL: PoolId = PoolId(1);
 const VOLUME: VolumeId = VolumeId(1);

@@ -1,11 +1,13 @@
-use weft_proto::id::StripeNumber;
+use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, StripeNumber, VolumeId};
 
-use super::*;
-use crate::events::Stamp;
-use crate::healing::HealCommand;
-use crate::map::Origin;
+use crate::command::drives::HealCommand;
+use crate::command::history::Stamp;
+use crate::command::recovery::SalvageCommand;
+use crate::command::services::{NewSnapshot, ServiceCommand};
+use crate::map::salvage::{Loss, Outcome};
+use crate::map::{DriveState, Origin};
 use crate::tests::{Checked, geometry};
-use crate::{Command, Level};
+use crate::{Command, Level, Refusal, Reply};
 
 const LOST: [DriveId; 2] = [DriveId(1), DriveId(2)];
 
@@ -98,7 +100,7 @@ fn a_former_owner_that_has_restarted_or_is_fenced_on_enough_drives_needs_no_stat
         mark_out(&mut cluster, &LOST, Origin::Operator);
         if has_restarted {
             cluster.start(NodeId(1));
-            let (drive, state) = (LOST[0], crate::map::DriveState::Failed);
+            let (drive, state) = (LOST[0], DriveState::Failed);
             cluster.accept(Command::SetDriveState { drive, state });
         } else {
             cluster.fence(IncarnationId(1), &[2]);
@@ -175,13 +177,13 @@ fn a_late_count_marks_only_the_snapshots_that_have_lost_blocks() {
     };
     cluster.accept(record(4096, None));
     for (uuid, name) in [(1, "before"), (2, "after")] {
-        let snapshot = crate::services::NewSnapshot {
+        let snapshot = NewSnapshot {
             name: name.to_owned(),
             volumes: [(volume, [uuid; 16])].into(),
             at: 0,
             schedule: None,
         };
-        cluster.accept(crate::services::ServiceCommand::CreateSnapshot(snapshot).into());
+        cluster.accept(ServiceCommand::CreateSnapshot(snapshot).into());
     }
     let services = &cluster.state.map.volumes[&volume].services;
     let damaged = [services.snapshot_named("before").unwrap().0];

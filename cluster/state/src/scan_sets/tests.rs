@@ -1,11 +1,14 @@
 //! Grants, roots and renewals of scan sets, in any order.
 
-use weft_proto::band::{Band, BandPurpose};
-use weft_proto::id::VolumeId;
+use weft_proto::band::{Band, BandPurpose, ChunkSize};
+use weft_proto::id::{DriveId, VolumeId};
+use weft_proto::scan_set::ScanSet;
 
-use super::*;
+use super::SPARE_MIB_MAX;
+use crate::command::drives::ScanSetCommand;
 use crate::replay::OldFeature;
 use crate::tests::{Checked, geometry};
+use crate::{Command, Refusal, Reply};
 
 const DRIVE: DriveId = DriveId(1);
 

@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 
 use weft_proto::id::{DriveId, MapVersion};
 
-use super::{
-    DH_GROUP_DEFAULT, HOLDERS_MAX, Held, Holder, Kind, Kinds, Requirement, Secret, SecretChange,
-    SecretCommand, SecretSet, SecretStatus, list,
-};
-use crate::hosts::HostRecord;
+use super::{DH_GROUP_DEFAULT, HOLDERS_MAX, list};
+use crate::command::hosts::{Secret, SecretChange, SecretCommand, SecretSet};
 use crate::map::DriveState;
+use crate::map::hosts::{Holder, HostRecord, Kind, Kinds, Requirement, SecretStatus};
 use crate::replay::OldFeature;
+use crate::state::trust::Held;
 use crate::{ClusterState, Feature, Refusal, Reply, invalid};
 
 /// More than either format needs, which is 103 bytes.

@@ -1,12 +1,15 @@
 use std::collections::BTreeSet;
 
+use weft_placement::DriveClass;
 use weft_proto::id::{DriveId, DriveUuid};
+use weft_proto::nqn::Nqn;
 
-use super::*;
 use crate::command::NewDrive;
-use crate::events::{Actor, Stamp};
-use crate::map::{DriveClass, DriveState};
-use crate::recovery::{Catalog, RecoveryCommand, RestoredCluster};
+use crate::command::history::{Actor, Stamp};
+use crate::command::hosts::{Secret, SecretChange, SecretCommand, SecretSet};
+use crate::command::recovery::{Catalog, RecoveryCommand, RestoredCluster};
+use crate::map::hosts::{Holder, Kind};
+use crate::map::{DriveHome, DriveState};
 use crate::tests::{Checked, geometry};
 use crate::{Command, Level, Refusal, Reply};
 

@@ -8,13 +8,14 @@ use weft_message::message;
 use weft_proto::id::PoolId;
 use weft_proto::nqn::Nqn;
 
-use super::Role;
 use crate::command::NewVolume;
-use crate::hosts::{HostCommand, ProofCommand};
+use crate::command::hosts::{HostCommand, ProofCommand};
+use crate::command::security::Role;
+use crate::command::services::{FillCommand, HoldCommand, ServiceCommand};
 use crate::map::Volume;
+use crate::map::qos::PartialQos;
 use crate::model::Operation;
 use crate::replay::OldFeature;
-use crate::services::{FillCommand, HoldCommand, PartialQos, ServiceCommand};
 use crate::{ClusterMap, Command, Refusal};
 
 /// Hosts that a volume operator can attach to one volume and its snapshots: one on each server of the largest cluster.

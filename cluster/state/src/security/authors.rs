@@ -7,53 +7,23 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-
-use serde::{Deserialize, Serialize};
 use weft_message::message;
 use weft_proto::id::VolumeId;
 
-use super::Role;
 use super::shares::lesser_share;
 use crate::command::NewVolume;
+use crate::command::security::Role;
+use crate::command::services::{FillCommand, HoldCommand, LabelCommand, NewSnapshot, ServiceCommand};
 use crate::labels::{self, LABELS_MAX, LabelChanges};
+use crate::map::schedules::format_interval;
 use crate::map::{Presentation, Volume};
 use crate::replay::OldFeature;
-use crate::services::{
-    FillCommand, HOLDS_MAX, HoldCommand, LabelCommand, NewSnapshot, SCHEDULES_MAX, SNAPSHOTS_MAX,
-    SNAPSHOTS_PER_VOLUME_MAX, ServiceCommand, format_interval,
-};
+use crate::services::{HOLDS_MAX, SCHEDULES_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_VOLUME_MAX};
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid};
 
-/// The role of the credential that has sent a command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Author {
-    /// An administrator.
-    Administrator,
-    /// A volume operator.
-    VolumeOperator,
-}
-
-/// A setting of a volume that has an author.
-#[derive(Clone, Copy, Debug)]
-pub enum Setting<'a> {
-    /// The pin to a node.
-    Pin,
-    /// The volume's own snapshot schedule with this interval, in seconds.
-    Schedule(u64),
-    /// The label with this key.
-    Label(&'a str),
-}
+pub use crate::map::security::{Author, Authors, Setting};
 
 impl Setting<'_> {
-    fn key(self) -> String {
-        match self {
-            Self::Pin => "pin".to_owned(),
-            Self::Schedule(every) => format!("schedule:{every}"),
-            Self::Label(key) => format!("label:{key}"),
-        }
-    }
-
     /// Returns the setting's value as text, or `None` if `volume` lacks the setting.
     fn value(self, volume: &Volume) -> Option<String> {
         match self {
@@ -61,24 +31,6 @@ impl Setting<'_> {
             Self::Schedule(every) => own_keep(volume, every).map(|keep| keep.to_string()),
             Self::Label(key) => volume.services.labels.get(key).cloned(),
         }
-    }
-}
-
-/// The authors of a volume's settings.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Authors(BTreeMap<String, Author>);
-
-impl Authors {
-    pub(crate) fn get(&self, setting: Setting<'_>) -> Option<Author> {
-        self.0.get(&setting.key()).copied()
-    }
-
-    pub(crate) fn set(&mut self, setting: Setting<'_>, author: Option<Author>) {
-        match author {
-            Some(author) => self.0.insert(setting.key(), author),
-            None => self.0.remove(&setting.key()),
-        };
     }
 }
 

@@ -2,20 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
 use weft_message::{Message, message};
 use weft_proto::id::{NodeId, VolumeId};
 
 use super::{
-    ADDRESSES_MAX, AUTHORITIES_MAX, Authority, AuthorityKey, CREDENTIALS_MAX, Certificate, Grant, Holder,
-    LIFETIME_SECONDS, NODE_LIFETIME_SECONDS, Phase, PublicKey, Role, Subject, Summary, TOKENS_MAX, Token,
-    TrustList,
+    ADDRESSES_MAX, AUTHORITIES_MAX, CREDENTIALS_MAX, LIFETIME_SECONDS, NODE_LIFETIME_SECONDS, TOKENS_MAX,
 };
 use crate::command::NewNode;
-use crate::map::NodeState;
-use crate::map::{Node, host_part};
+use crate::command::security::{
+    Authority, Certificate, Grant, Holder, PublicKey, Role, SecurityCommand, Subject,
+};
+use crate::map::security::{Phase, Summary};
+use crate::map::{Node, NodeState, host_part};
 use crate::model::Operation;
 use crate::replay::OldFeature;
+use crate::state::trust::{Token, TrustList};
 use crate::{ClusterState, Feature, Refusal, Reply, invalid, names};
 
 /// The size of an uncompressed P-256 point.
@@ -25,109 +26,6 @@ const TOKEN_KEY_BYTES: usize = 32;
 
 /// The most volumes of a second site's credential. Every agent keeps a copy of the list.
 const REPLICATED_MAX: usize = 4096;
-
-/// Changes the trust list. Times count seconds since 1970, by the leader's clock.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SecurityCommand {
-    /// Starts to make the cluster secure. Until the cluster is secure, the command may be repeated with another
-    /// administrator, whose credential then replaces all credentials and tokens.
-    Enable {
-        /// The first authority. A repeated command keeps the existing authority.
-        authority: (Authority, AuthorityKey),
-        /// The first administrator's name and key.
-        administrator: (String, PublicKey),
-        /// The lifetime of the administrator's credential.
-        lifetime_seconds: u64,
-        /// The key of a new cluster's only node. That cluster is secure at once.
-        first_node: Option<(NodeId, PublicKey)>,
-    },
-    /// Registers the key of a node that joined while the cluster was open.
-    Enroll {
-        /// The node.
-        node: NodeId,
-        /// The node's public key.
-        key: PublicKey,
-    },
-    /// Records that a node has done its part of a phase.
-    Confirm {
-        /// The node.
-        node: NodeId,
-        /// The phase.
-        phase: Phase,
-    },
-    /// Adds a node by a token, or replaces the key of a node that is down. Replies [`Reply::Node`].
-    Join {
-        /// The join token's public key. The node has proved that it has the private key.
-        token: PublicKey,
-        /// The node.
-        node: NewNode,
-        /// The node's own public key.
-        key: PublicKey,
-        /// The current time, against which the token's expiry is checked.
-        now: u64,
-    },
-    /// Records a certificate, unless the subject's key or the authority has changed since the certificate was signed.
-    Certify {
-        /// The certificate's subject.
-        subject: Subject,
-        /// The public key that was certified.
-        key: PublicKey,
-        /// The certificate.
-        certificate: Certificate,
-    },
-    /// Registers a credential.
-    AddCredential {
-        /// The credential's name, unique in the cluster.
-        name: String,
-        /// The credential's key, role and lifetime. The certificate in the grant is ignored.
-        grant: Grant,
-    },
-    /// Revokes a credential.
-    RevokeCredential {
-        /// The credential's name.
-        name: String,
-    },
-    /// Registers a join token.
-    AddToken {
-        /// The token's ID, unique in the cluster.
-        id: String,
-        /// The token's public key.
-        key: PublicKey,
-        /// When the token expires.
-        expires_at: u64,
-    },
-    /// Removes join tokens.
-    RemoveTokens(BTreeSet<String>),
-    /// Revokes the key of a node that has left the map and the Raft group.
-    RevokeNode(NodeId),
-    /// Adds a new authority, which signs all certificates from now on.
-    Rotate {
-        /// The new authority and its key. Its number must be one above the current authority's.
-        authority: (Authority, AuthorityKey),
-        /// The current time, which decides whether certificates of the oldest authority are still valid.
-        now: u64,
-    },
-    /// Changes the lifetime of nodes' certificates, in seconds.
-    SetNodeLifetime(u64),
-    /// Records that all programs have the certificate of the authority that signs now. Level 7.
-    ConfirmPrograms,
-    /// Sets [`TrustList::has_private_metrics`]. Level 9.
-    SetPrivateMetrics(bool),
-    /// Sets the IP addresses and host names in a node's certificate. Level 9.
-    SetAddresses {
-        /// The node.
-        node: NodeId,
-        /// At most [`ADDRESSES_MAX`].
-        addresses: BTreeSet<String>,
-    },
-    /// Replaces the volumes of a second site's credential. Level 8.
-    SetReplicated {
-        /// The credential's name.
-        name: String,
-        /// The volumes that the second site may replicate.
-        volumes: BTreeSet<VolumeId>,
-    },
-}
 
 impl ClusterState {
     pub(crate) fn change_security(&mut self, command: SecurityCommand) -> Result<Reply, Refusal> {

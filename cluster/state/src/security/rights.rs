@@ -4,18 +4,16 @@ use std::collections::BTreeSet;
 
 use weft_proto::id::{DriveId, Epoch, HostId, IncarnationId, NodeId, PoolId, VolumeId};
 
-use super::{Role, SecurityCommand};
-use crate::admission::SpaceCommand;
+use crate::command::drives::{HealCommand, ScanSetCommand};
+use crate::command::hosts::{HostCommand, ProofCommand, SecretChange, SecretCommand};
+use crate::command::nodes::FitnessCommand;
+use crate::command::pools::SpaceCommand;
+use crate::command::recovery::{RecoveryCommand, SalvageCommand};
+use crate::command::security::{Role, SecurityCommand};
+use crate::command::services::{Acts, BackupCommand, FillCommand, ServiceCommand};
 use crate::command::{DriveCommand, NewVolume};
-use crate::fitness::FitnessCommand;
-use crate::healing::HealCommand;
-use crate::hosts::{HostCommand, ProofCommand};
-use crate::map::{DriveHome, Volume};
-use crate::recovery::RecoveryCommand;
-use crate::salvage::SalvageCommand;
-use crate::scan_sets::ScanSetCommand;
-use crate::secrets::{Holder, SecretChange, SecretCommand};
-use crate::services::{Acts, BackupCommand, FillCommand, ServiceCommand};
+use crate::map::hosts::Holder;
+use crate::map::{DriveHome, Origin, Volume};
 use crate::{ClusterMap, Command};
 
 impl ClusterMap {
@@ -93,7 +91,7 @@ impl ClusterMap {
             // An owner starts a pass when a read has met damage that cannot be repaired.
             Command::StartScrub {
                 volume,
-                by: crate::map::Origin::Automatic,
+                by: Origin::Automatic,
                 ..
             } => self
                 .volumes

@@ -4,10 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, PoolId, VolumeId};
 
-use super::*;
 use crate::command::NewNode;
+use crate::command::security::{
+    Authority, AuthorityKey, Certificate, Grant, Holder, PublicKey, Role, SecurityCommand, Subject,
+};
 use crate::health::{RaftView, assess};
 use crate::map::DriveState;
+use crate::map::security::Phase;
 use crate::tests::{Checked, geometry, new_node, new_volume};
 use crate::{Command, Level, Refusal, Reply};
 

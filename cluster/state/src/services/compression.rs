@@ -3,7 +3,7 @@
 use weft_proto::compression::Compression;
 use weft_proto::id::{PoolId, VolumeId};
 
-use super::Services;
+use crate::model::record::Services;
 use crate::{ClusterState, Refusal, Reply};
 
 impl Services {

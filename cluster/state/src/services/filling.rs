@@ -2,74 +2,18 @@
 //!
 //! Such a volume has a temporary name, one writer, and neither hosts nor snapshots. So it holds only what was copied.
 
-use serde::{Deserialize, Serialize};
 use weft_proto::id::VolumeId;
 
-use super::{Acts, Lease, ServiceCommand, WrappedKey, conflict};
 use crate::command::NewVolume;
+use crate::command::services::{FillCommand, ServiceCommand};
+use crate::map::services::{Filling, Lease, WrappedKey};
 use crate::model::Kind;
+use crate::refusal::conflict;
 use crate::{ClusterState, Command, Refusal, Reply, invalid, names};
-
-/// The progress of an unfinished volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Filling {
-    /// The name that it gets at the end.
-    pub name: String,
-    /// The UUID of the snapshot that is restored. Without one, the volume is deleted when its writer stops.
-    pub source: Option<[u8; 16]>,
-    /// Everything before this offset has been written.
-    pub done_bytes: u64,
-    /// Drawn by the client that may write, or 0 if there is none.
-    pub writer: u64,
-    /// The writer's lease.
-    pub lease: Lease,
-}
-
-/// A step in the life of an unfinished volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "as in `Filling`")]
-pub enum FillCommand {
-    /// Adds the volume under `temporary_name`. Replies [`Reply::Volume`].
-    Begin {
-        new: Box<NewVolume>,
-        key: Option<WrappedKey>,
-        temporary_name: String,
-        source: Option<[u8; 16]>,
-        writer: u64,
-    },
-    /// Renews the lease and records the progress.
-    Renew {
-        volume: VolumeId,
-        writer: u64,
-        done_bytes: u64,
-    },
-    /// Ends a writer's work. With `expired`, only if its lease still has that value.
-    Stop {
-        volume: VolumeId,
-        writer: u64,
-        expired: Option<Lease>,
-    },
-    /// Gives a volume without a writer a new one.
-    Resume { volume: VolumeId, writer: u64 },
-    /// Makes it an ordinary volume.
-    Finish { volume: VolumeId, writer: u64 },
-}
 
 impl From<FillCommand> for Command {
     fn from(command: FillCommand) -> Self {
         ServiceCommand::Fill(command).into()
-    }
-}
-
-impl FillCommand {
-    pub(super) fn acts(&self) -> Acts {
-        match self {
-            Self::Begin { .. } => Acts::AsAdministrator,
-            Self::Renew { volume, .. }
-            | Self::Stop { volume, .. }
-            | Self::Resume { volume, .. }
-            | Self::Finish { volume, .. } => Acts::OnVolumes(vec![*volume]),
-        }
     }
 }
 

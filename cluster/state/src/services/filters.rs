@@ -7,13 +7,14 @@ use std::collections::BTreeSet;
 use weft_proto::filter::{self, FilterId, FilterSpec};
 use weft_proto::id::NodeId;
 
-use super::ServiceCommand;
+use crate::command::services::ServiceCommand;
 use crate::map::{Node, Volume};
+use crate::refusal::conflict;
 use crate::report::{AgentStatus, Reports};
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid};
 
 pub(crate) fn check_new_filters(filters: &[FilterSpec]) -> Result<(), Refusal> {
-    filter::check(filters).map_err(super::conflict)?;
+    filter::check(filters).map_err(conflict)?;
     if filters.iter().any(|filter| filter.version.is_none()) {
         return Err(invalid("filter", "one with a version"));
     }
@@ -82,7 +83,7 @@ impl ClusterState {
         filters: BTreeSet<FilterId>,
     ) -> Result<Reply, Refusal> {
         for filter in &filters {
-            filter::check_name("filter", &filter.name).map_err(super::conflict)?;
+            filter::check_name("filter", &filter.name).map_err(conflict)?;
         }
         if filters.len() > filter::NODE_FILTERS_MAX {
             return Err(invalid(

@@ -2,102 +2,24 @@
 //!
 //! A reader's hold has a [`Lease`]. An operator's hold lasts until it is released.
 
-use serde::{Deserialize, Serialize};
 use weft_message::{Reason, message};
 use weft_proto::id::{SnapshotId, VolumeId};
 
-use super::{Acts, Lease, NewSnapshot, Purpose, ServiceCommand, Snapshot, conflict};
-use crate::invariants::Violation;
+use crate::command::services::{HoldCommand, NewSnapshot, ServiceCommand};
 use crate::map::Volume;
+use crate::map::services::{Hold, Lease};
+use crate::model::purpose::Purpose;
+use crate::model::record::Snapshot;
+use crate::refusal::conflict;
+use crate::state::Violation;
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, names};
 
 /// Most holds on the snapshots of one volume, of readers and of operators each.
 pub(crate) const HOLDS_MAX: usize = 64;
 
-/// One hold on a snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hold {
-    /// `None` for an operator's hold.
-    pub lease: Option<Lease>,
-    /// Whether only an administrator can release it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_administrators: bool,
-}
-
-/// A change of holds. A reader uses one name for all its holds.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the fields' names say what they are")]
-pub enum HoldCommand {
-    /// Asks for a snapshot that `reader` holds from the start.
-    Create {
-        new: NewSnapshot,
-        reader: String,
-        is_temporary: bool,
-    },
-    /// Adds an operator's hold.
-    Add {
-        volume: VolumeId,
-        snapshot: SnapshotId,
-        name: String,
-        /// The leader sets it from the sender's role.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        by_administrator: bool,
-    },
-    /// Removes a hold of either kind.
-    Remove {
-        volume: VolumeId,
-        snapshot: SnapshotId,
-        name: String,
-        /// The leader sets it from the sender's role.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        by_administrator: bool,
-    },
-    /// Adds a reader's hold.
-    Open {
-        volume: VolumeId,
-        snapshot: SnapshotId,
-        reader: String,
-    },
-    /// Renews a reader's holds. It is refused unless the reader has all of them.
-    Renew {
-        volume: VolumeId,
-        snapshots: Vec<SnapshotId>,
-        reader: String,
-    },
-    /// Removes a reader's holds. With `expired`, only those whose lease still has that value.
-    Close {
-        volume: VolumeId,
-        reader: String,
-        expired: Option<Lease>,
-    },
-    /// Makes a snapshot temporary, and deletes the volume's temporary snapshots that are not in use.
-    Retire { volume: VolumeId, snapshot: SnapshotId },
-    /// A reader has found a backup of this snapshot, from a history that the volume has left. Level 9.
-    WentBack { volume: VolumeId, snapshot: SnapshotId },
-}
-
 impl From<HoldCommand> for Command {
     fn from(command: HoldCommand) -> Self {
         ServiceCommand::Hold(command).into()
-    }
-}
-
-impl HoldCommand {
-    pub(crate) fn volumes(&self) -> Vec<VolumeId> {
-        match self {
-            Self::Create { new, .. } => new.volumes.keys().copied().collect(),
-            Self::Add { volume, .. }
-            | Self::Remove { volume, .. }
-            | Self::Open { volume, .. }
-            | Self::Renew { volume, .. }
-            | Self::Close { volume, .. }
-            | Self::WentBack { volume, .. }
-            | Self::Retire { volume, .. } => vec![*volume],
-        }
-    }
-
-    pub(super) fn acts(&self) -> Acts {
-        Acts::OnVolumes(self.volumes())
     }
 }
 

@@ -3,34 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
-use serde::{Deserialize, Serialize};
 use weft_proto::id::{SnapshotId, VolumeId};
 
-use super::{NewSnapshot, ServiceCommand, Services, Snapshot, conflict};
+use crate::command::services::{NewSnapshot, ServiceCommand};
+use crate::map::schedules::{Schedule, check_interval, format_interval};
+use crate::map::security::{Author, Setting};
 use crate::map::{Phase, Volume};
 use crate::model::Operation;
-use crate::security::authors::{Author, Setting};
+use crate::model::record::{Services, Snapshot};
+use crate::refusal::conflict;
 use crate::{ClusterMap, ClusterState, Refusal, Reply, invalid};
 
-pub(crate) const INTERVAL_SECONDS: std::ops::RangeInclusive<u64> = 5..=366 * 86_400;
 pub(crate) const SCHEDULES_MAX: usize = 8;
 
 /// The end of the year 9999, up to which a time has a name.
 const TIME_MAX: u64 = 253_402_300_799;
-
-/// A schedule of one volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Schedule {
-    /// How many of its snapshots stay.
-    pub keep: u32,
-    /// When it last asked for one, in seconds since 1970, or 0.
-    pub last_at: u64,
-}
-
-impl Schedule {
-    /// The largest value of [`Self::keep`].
-    pub const KEEP_MAX: u32 = 1000;
-}
 
 impl Snapshot {
     /// Returns the earliest uptime at which its schedule can have replaced it with right clocks, once that is known.
@@ -39,26 +26,6 @@ impl Snapshot {
         let period = every.saturating_mul(schedule.keep.saturating_sub(1).into());
         Some(period.saturating_add_signed(self.uptime?))
     }
-}
-
-/// Formats an interval in the largest unit that divides it, such as `90m` or `7d`.
-#[must_use]
-pub fn format_interval(seconds: u64) -> String {
-    let mut units = [(86_400, "d"), (3600, "h"), (60, "m")].into_iter();
-    let (length, unit) = units
-        .find(|(length, _)| seconds > 0 && seconds.is_multiple_of(*length))
-        .unwrap_or((1, "s"));
-    format!("{}{unit}", seconds / length)
-}
-
-pub(crate) fn check_interval(every: u64) -> Result<(), Refusal> {
-    if !INTERVAL_SECONDS.contains(&every) {
-        return Err(invalid(
-            "interval",
-            format!("{} is not from 5s to 366d", format_interval(every)),
-        ));
-    }
-    Ok(())
 }
 
 pub(super) fn check_schedule(every: u64, keep: u32) -> Result<(), Refusal> {
@@ -119,7 +86,7 @@ impl ClusterState {
 
 impl ClusterMap {
     /// Whether the schedule of `volume` with the interval `every` may take another snapshot.
-    pub(crate) fn has_room_for_schedule(&self, volume: &Volume, every: u64) -> bool {
+    pub fn has_room_for_schedule(&self, volume: &Volume, every: u64) -> bool {
         let is_operators = volume.author_of(Setting::Schedule(every)) == Some(Author::VolumeOperator);
         self.check_snapshot_room(volume, 1).is_ok()
             && (!is_operators || self.check_snapshot_share(volume, 1).is_ok())

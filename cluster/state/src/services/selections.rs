@@ -4,68 +4,27 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
 use weft_proto::id::VolumeId;
 
-use super::{Acts, BackupSchedule, Schedule, ServiceCommand, Services, conflict};
-use crate::invariants::Violation;
-use crate::labels::{self, LabelChanges, Labels, Selector};
+use super::schedule::check_schedule;
+use crate::command::services::{LabelCommand, ServiceCommand};
+use crate::labels::{self, IN_DOUBT, LabelChanges, Labels, Selector};
+use crate::map::schedules::{Schedule, Selection};
+use crate::map::security::{Author, Setting};
 use crate::model::Operation;
+use crate::model::purpose::Purpose;
+use crate::model::record::Services;
+use crate::refusal::conflict;
 use crate::replay::OldFeature;
-use crate::security::authors::{Author, Setting};
+use crate::state::Violation;
 use crate::{ClusterMap, ClusterState, Command, Feature, Refusal, Reply};
 
 /// Most schedules of all selectors together. They are part of the catalog on every drive.
 pub const SELECTED_SCHEDULES_MAX: usize = 64;
 
-/// The schedules of all volumes that one selector selects.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Selection {
-    /// The number of snapshots that stay, by interval in seconds.
-    pub snapshots: BTreeMap<u64, u32>,
-    /// By repository.
-    pub backups: BTreeMap<String, BackupSchedule>,
-}
-
-impl Selection {
-    fn len(&self) -> usize {
-        self.snapshots.len() + self.backups.len()
-    }
-}
-
-/// A change of labels, or of the schedules that select by them.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the fields' names say what they are")]
-pub enum LabelCommand {
-    /// Sets and removes labels of a volume. Its others stay.
-    Change { volume: VolumeId, changes: LabelChanges },
-    /// Does [`ServiceCommand::SetSchedule`] for a selector.
-    SetSnapshots {
-        selector: Selector,
-        every_seconds: u64,
-        keep: u32,
-    },
-    /// Sets or removes a selector's schedule of backups.
-    SetBackups {
-        selector: Selector,
-        repository: String,
-        schedule: Option<BackupSchedule>,
-    },
-}
-
 impl From<LabelCommand> for Command {
     fn from(command: LabelCommand) -> Self {
         ServiceCommand::Label(command).into()
-    }
-}
-
-impl LabelCommand {
-    pub(super) fn acts(&self) -> Acts {
-        match self {
-            Self::Change { volume, .. } => Acts::OnVolumes(vec![*volume]),
-            Self::SetSnapshots { .. } | Self::SetBackups { .. } => Acts::AsAdministrator,
-        }
     }
 }
 
@@ -143,7 +102,7 @@ impl Services {
             );
             if keeps_fewer && chosen != Some(*every) && taken.len() > schedule.keep as usize {
                 for snapshot in taken {
-                    snapshot.set_purpose(super::Purpose::Released);
+                    snapshot.set_purpose(Purpose::Released);
                 }
             }
         }
@@ -159,7 +118,7 @@ impl ClusterState {
                 every_seconds,
                 keep,
             } => {
-                super::schedule::check_schedule(every_seconds, keep)?;
+                check_schedule(every_seconds, keep)?;
                 self.change_selection(selector, (keep > 0).then_some(every_seconds), |selection| {
                     selection.snapshots.insert(every_seconds, keep);
                     selection.snapshots.retain(|_, keep| *keep > 0);
@@ -190,7 +149,7 @@ impl ClusterState {
         let mut counted = new.clone();
         if self.map.supports(Feature::Doubts) {
             // The cluster must never lack room for this label.
-            counted.retain(|key, value| key != labels::IN_DOUBT || labels::check_value(value).is_err());
+            counted.retain(|key, value| key != IN_DOUBT || labels::check_value(value).is_err());
         }
         labels::check(&counted).map_err(conflict)?;
         if new == *former {

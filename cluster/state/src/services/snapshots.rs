@@ -7,16 +7,19 @@
 //!
 //! Aborting a snapshot that is not ready aborts its whole group.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
 use weft_message::{Reason, message};
 use weft_proto::id::{Epoch, SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
 
-use super::{Purpose, Services, Snapshot, conflict};
+use crate::command::services::NewSnapshot;
 use crate::map::Volume;
+use crate::map::services::{Revert, SnapshotState};
 use crate::model::Operation;
+use crate::model::purpose::Purpose;
+use crate::model::record::{Services, Snapshot};
+use crate::refusal::conflict;
 use crate::replay::OldFeature;
 use crate::{ClusterMap, ClusterState, Feature, Refusal, Reply, invalid, names};
 
@@ -28,48 +31,6 @@ pub const SNAPSHOTS_MAX: usize = 16_384;
 
 /// Most volumes in a group.
 pub const GROUP_VOLUMES_MAX: usize = 64;
-
-/// The progress of a snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SnapshotState {
-    /// The owner has yet to cut the snapshot, which fixes the writes that it contains.
-    Requested,
-    /// The owner of this epoch has cut the snapshot, and holds writes back until the rest of the group is cut.
-    Held(Epoch),
-    /// The whole group is cut. An owner that has the snapshot must confirm it, and any other owner must abort it.
-    Cut,
-    /// A root names the snapshot, but the rest of the group is not confirmed yet.
-    Confirmed,
-    /// The snapshot is complete and usable.
-    Ready,
-    /// A recovery has found the snapshot in a root. Like [`Self::Cut`], but the snapshot is confirmed or aborted alone,
-    /// since its group may have been ready for a long time.
-    Recovered,
-}
-
-/// A request for a snapshot, or for a group of snapshots.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewSnapshot {
-    /// The name on each volume.
-    pub name: String,
-    /// The volumes, each with the UUID of its snapshot, which the proposer draws.
-    pub volumes: BTreeMap<VolumeId, [u8; 16]>,
-    /// The proposer's clock, in seconds since 1970.
-    pub at: u64,
-    /// The interval of the schedule that makes the request, if any.
-    pub schedule: Option<u64>,
-}
-
-/// A return to a snapshot's contents.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Revert {
-    /// The snapshot.
-    pub snapshot: SnapshotId,
-    /// Identifies the request, so that the revert is carried out only once.
-    pub request: u64,
-    /// The owner has confirmed the revert.
-    pub is_done: bool,
-}
 
 impl Services {
     /// Returns the snapshot of this name.

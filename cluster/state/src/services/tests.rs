@@ -3,14 +3,25 @@
 mod selections;
 mod transfers;
 
-use weft_proto::band::BandPurpose;
+use std::collections::BTreeSet;
 
-use super::ServiceCommand as C;
-use super::*;
-use crate::Level;
+use weft_proto::band::BandPurpose;
+use weft_proto::compression::Compression;
+use weft_proto::id::{Epoch, NodeId, PoolId, SnapshotId, VolumeId};
+use weft_proto::nqn::Nqn;
+use weft_proto::nvme::reservation::table::{Notice, ReservationTable};
+
+use super::snapshots::SNAPSHOTS_PER_VOLUME_MAX;
+use crate::command::NewVolume;
+use crate::command::security::Role;
+use crate::command::services::{NewSnapshot, ServiceCommand as C};
 use crate::map::Phase;
-use crate::security::Role;
+use crate::map::qos::Qos;
+use crate::map::services::{SnapshotState, WrappedKey};
+use crate::model::clones::CHAIN_FLATTENED_ABOVE;
+use crate::model::record::Services;
 use crate::tests::{Checked, geometry, new_volume};
+use crate::{Command, Level, Reply};
 
 const FIRST: SnapshotId = SnapshotId(1);
 

@@ -1,6 +1,11 @@
 //! What a derived volume inherits, and what a choice overrides.
 
-use super::*;
+use weft_proto::band::Geometry;
+use weft_proto::compression::Compression;
+use weft_proto::units::MIB;
+
+use super::{Derivation, VolumeOptions};
+use crate::Level;
 
 fn all_set() -> VolumeOptions {
     VolumeOptions {

@@ -1,9 +1,12 @@
-use weft_proto::id::{StripeNumber, VolumeId};
+use std::time::Duration;
 
-use super::*;
+use weft_proto::id::{NodeId, StripeNumber, VolumeId};
+
+use crate::command::nodes::ShutdownCommand;
 use crate::leader::LeaderCore;
 use crate::tests::led::{Led, NO_FAULT};
 use crate::tests::{Checked, geometry};
+use crate::{Command, Reply};
 
 /// Returns three servers that are shut down, and the volume that the third server has closed.
 fn shut_down() -> (Led, VolumeId) {

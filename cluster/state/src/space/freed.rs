@@ -3,7 +3,9 @@
 use serde::{Deserialize, Serialize};
 use weft_proto::band::ChunkSize;
 
-use super::{Area, DriveSpace, SLAB_MIB};
+use super::scanning::Area;
+use super::{DriveSpace, SLAB_MIB};
+use crate::defaults::is_default;
 
 /// Chunks that one deallocation takes, at most. A Dataset Management command has as many ranges.
 const CHUNKS_MAX: usize = 256;
@@ -19,7 +21,7 @@ pub(super) struct Freed {
     /// Before it.
     aged: Area,
     /// The record is complete for the slabs below this index. The others may have been freed before the record began. Level 8.
-    #[serde(default, skip_serializing_if = "crate::map::is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     swept: u32,
 }
 

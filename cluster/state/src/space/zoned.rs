@@ -36,7 +36,7 @@ impl DriveSpace {
     }
 
     /// Returns how many more chunks may be opened now.
-    pub(crate) fn openable(&self) -> u64 {
+    pub fn openable(&self) -> u64 {
         let left = |zoned: &Zoned| u64::from(zoned.open_max).saturating_sub(zoned.open.len() as u64);
         self.zoned.as_ref().map_or(u64::MAX, left)
     }

@@ -1,6 +1,9 @@
-use super::*;
+use weft_proto::id::{IncarnationId, NodeId};
+
+use crate::command::nodes::StopCommand;
 use crate::tests::led::{Led, NO_FAULT};
 use crate::tests::{Checked, geometry};
+use crate::{Command, Reply};
 
 fn led() -> Led {
     Led::new(Checked::cluster(3, 1024, geometry(2, 1)))

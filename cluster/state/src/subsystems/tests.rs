@@ -1,8 +1,10 @@
 use weft_proto::id::VolumeId;
+use weft_proto::nqn::Nqn;
 
-use super::*;
+use crate::command::NewVolume;
+use crate::hash::fnv1a;
 use crate::tests::{Checked, geometry, new_volume};
-use crate::{Command, Level, Reply};
+use crate::{Command, Level, Refusal, Reply};
 
 fn cluster(level: Level) -> Checked {
     Checked::cluster_at(level, 3, 256, geometry(1, 1))

@@ -8,7 +8,7 @@ use super::{Checked, geometry, new_node};
 use crate::command::NewNode;
 use crate::constants::Constant;
 use crate::map::Settings;
-use crate::{Command, Level, Refusal, Reply};
+use crate::{Command, Feature, Level, Refusal, Reply};
 
 const SET_CONSTANT: Command = Command::SetConstant {
     constant: Constant::InternalBandsPerVolume,
@@ -179,7 +179,8 @@ fn from_level_3_on_a_node_changes_its_control_address_only_while_it_is_down() {
 /// A feature that moved to another level would make two releases apply the same log differently.
 #[test]
 fn each_feature_keeps_its_released_level() {
-    use crate::replay::OldFeature::{self, *};
+    use crate::replay::OldFeature;
+    use crate::replay::OldFeature::*;
     let released: [(u32, &[OldFeature]); 8] = [
         (1, &[Constants]),
         (
@@ -262,7 +263,7 @@ fn each_feature_keeps_its_released_level() {
 
 #[test]
 fn the_features_of_this_release_need_a_finished_upgrade() {
-    for &feature in crate::Feature::ALL {
+    for &feature in Feature::ALL {
         let refusal = Refusal::NeedsLevel {
             needed: Level::MAX,
             current: Level::FLOOR,

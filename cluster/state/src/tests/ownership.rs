@@ -3,9 +3,11 @@
 use weft_proto::band::{BandPurpose, ChunkSize};
 use weft_proto::id::{Epoch, IncarnationId, NodeId, StripeNumber};
 
-use super::super::command::{Command, Refusal, Reply};
-use super::super::map::Phase;
-use super::{BandPage, Checked, geometry};
+use super::{Checked, geometry};
+use crate::bands::BandPage;
+use crate::command::BandProposal;
+use crate::map::Phase;
+use crate::{Command, Refusal, Reply};
 
 #[test]
 fn a_live_owner_is_not_taken_over() {
@@ -39,7 +41,7 @@ fn a_takeover_finishes_only_when_enough_drives_have_fenced_the_former_owner() {
         request: 99,
         purpose: BandPurpose::Internal,
         chunk_size: ChunkSize::Mib1,
-        proposals: vec![super::BandProposal {
+        proposals: vec![BandProposal {
             geometry: geometry(2, 1),
             drives: [2, 3, 4].map(weft_proto::id::DriveId).to_vec(),
         }],

@@ -3,12 +3,12 @@
 use weft_proto::band::{BandPurpose, ChunkAddress, ChunkSize, Replacement};
 use weft_proto::id::{BandId, DriveId, Epoch, IncarnationId, NodeId, StripeNumber, VolumeId};
 
-use super::super::command::{BandProposal, Command, ReplacementRequest, Reply};
-use super::super::constants::Constant;
-use super::super::healing::HealCommand;
-use super::super::map::{DriveCondition, DriveState, IncarnationState, NodeState, Origin, Phase};
-use super::super::{ClusterState, Level};
 use super::{Checked, geometry, new_volume};
+use crate::command::drives::HealCommand;
+use crate::command::{BandProposal, ReplacementRequest};
+use crate::constants::Constant;
+use crate::map::{DriveCondition, DriveState, IncarnationState, NodeState, Origin, Phase};
+use crate::{ClusterState, Command, Level, Reply};
 
 /// SplitMix64: a seed is all a failure needs to reproduce.
 pub(crate) struct Seeded(pub(crate) u64);

@@ -3,8 +3,11 @@
 use weft_proto::band::{Band, ChunkAddress, Replacement};
 use weft_proto::id::{BandId, DriveId, Epoch, IncarnationId, NodeId, StripeNumber, VolumeId};
 
-use super::super::command::{Command, Refusal, ReplacementRequest, Reply};
-use super::{BandPage, Checked, geometry};
+use super::{Checked, geometry};
+use crate::bands::BandPage;
+use crate::command::ReplacementRequest;
+use crate::layout::VolumeLayout;
+use crate::{Command, Refusal, Reply};
 
 /// Five nodes, and a volume of 1+1 that node 1 serves; its band lies on the first two drives.
 fn serving() -> (Checked, VolumeId, Band) {
@@ -338,10 +341,5 @@ fn a_layout_of_before_reads_back_without_replacements() {
             }
         }
     }
-    assert_eq!(
-        value
-            .deserialized::<super::super::layout::VolumeLayout>()
-            .unwrap(),
-        *layout
-    );
+    assert_eq!(value.deserialized::<VolumeLayout>().unwrap(), *layout);
 }

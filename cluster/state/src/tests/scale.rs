@@ -4,19 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use weft_placement::DriveClass;
 use weft_proto::band::{BandPurpose, ChunkSize};
 use weft_proto::id::{DriveId, DriveUuid, IncarnationId, NodeId, StripeNumber, VolumeId};
 
 use super::{Checked, geometry, new_node};
+use crate::command::BandRequest;
+use crate::command::recovery::Catalog;
 use crate::command::{NewDrive, ReplacementRequest};
-use crate::constants::Constant;
-use crate::delta::{Changed, MapDelta, MapVersions, NodeView, ViewUpdate};
+use crate::constants::{Constant, NODES_MAX};
+use crate::delta::{MapDelta, MapVersions, NodeView, ViewUpdate};
 use crate::leader::LeaderCore;
-use crate::map::{
-    Drive, DriveClass, DriveCondition, DriveHome, DriveState, NODES_MAX, Node, Origin, Presentation, Volume,
-};
-use crate::propose::{BandRequest, propose_bands, propose_replacement};
-use crate::recovery::Catalog;
+use crate::leader::propose::{propose_bands, propose_replacement};
+use crate::map::{Drive, DriveCondition, DriveHome, DriveState, Node, Origin, Presentation, Volume};
+use crate::state::journal::Changed;
 use crate::{ClusterMap, Command, Level, Refusal, Reply};
 
 /// Twelve nodes with a drive each, which behave as a large cluster does. Nobody is registered anywhere.

@@ -1,12 +1,15 @@
 //! Bands, chunks, quarantine and the reserve.
 
+use weft_placement::DriveClass;
 use weft_proto::band::{BandPurpose, ChunkSize, Geometry};
 use weft_proto::id::{DriveId, DriveUuid, Epoch, IncarnationId, NodeId, PoolId};
 
-use super::super::command::{BandProposal, Command, NewDrive, NewVolume, Refusal, Reply};
-use super::super::map::{DriveClass, DriveHome, DriveState};
-use super::super::propose::{BandRequest, propose_bands};
 use super::{Checked, geometry, new_volume};
+use crate::command::BandRequest;
+use crate::command::{BandProposal, NewDrive, NewVolume};
+use crate::leader::propose::propose_bands;
+use crate::map::{DriveHome, DriveState};
+use crate::{Command, Level, Refusal, Reply};
 
 #[test]
 fn a_repeated_request_is_answered_with_the_same_bands() {
@@ -157,7 +160,7 @@ fn a_band_is_granted_only_where_the_owner_is_registered_and_domains_differ() {
 #[test]
 fn below_level_7_host_writes_leave_the_reserve_and_the_engine_may_use_it() {
     // Four domains for 1+1: the largest one, 640 MiB, is kept for its rebuild, and 10 % for the engine at most.
-    let mut cluster = Checked::cluster_at(crate::Level::SCALE, 4, 640, geometry(1, 1));
+    let mut cluster = Checked::cluster_at(Level::SCALE, 4, 640, geometry(1, 1));
     let volume = cluster.volume("v");
     cluster.serve(volume, 1);
     let pool = cluster.state.map.pools[&PoolId(1)].clone();
@@ -487,7 +490,7 @@ fn a_deletion_that_its_live_owner_did_not_finish_settles_nothing() {
 
 #[test]
 fn below_level_7_a_pool_is_tight_before_hosts_are_refused_and_roomy_again_when_bands_are_freed() {
-    let mut cluster = Checked::cluster_at(crate::Level::SCALE, 4, 256, geometry(1, 1));
+    let mut cluster = Checked::cluster_at(Level::SCALE, 4, 256, geometry(1, 1));
     let volume = cluster.volume("v");
     let first = cluster.serve(volume, 1);
     let pool = cluster.state.map.volumes[&volume].pool;

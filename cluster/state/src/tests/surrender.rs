@@ -3,7 +3,8 @@
 use weft_proto::id::{Epoch, IncarnationId, NodeId, StripeNumber, VolumeId};
 
 use super::Checked;
-use crate::{BandPage, Command, Refusal, Reply};
+use crate::bands::BandPage;
+use crate::{Command, Refusal, Reply};
 
 fn serving() -> (Checked, VolumeId) {
     let (cluster, volume, _) = Checked::serving();

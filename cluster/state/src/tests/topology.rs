@@ -2,10 +2,10 @@
 
 use weft_proto::id::{ClusterId, DriveId, HostId, IncarnationId, NodeId, VolumeId};
 
-use super::super::ClusterState;
-use super::super::command::{Command, Refusal, Reply};
-use super::super::map::{Cluster, DriveState, NODES_MAX, Node, NodeState, Registration, Settings};
 use super::{Checked, geometry, init, new_node, new_volume};
+use crate::constants::NODES_MAX;
+use crate::map::{Cluster, DriveState, Node, NodeState, Registration, Settings};
+use crate::{ClusterState, Command, Level, Refusal, Reply};
 
 #[test]
 fn nothing_works_before_init_and_init_works_once() {
@@ -51,7 +51,7 @@ fn a_restart_declares_the_previous_life_dead() {
             node: NodeId(1),
             host_id: HostId([1; 16]),
             key: 1,
-            max_level: crate::Level::MAX
+            max_level: Level::MAX
         }),
         Refusal::IncarnationIsDead(IncarnationId(1)),
         "the former process asks again"
@@ -73,7 +73,7 @@ fn the_same_draw_is_the_same_incarnation() {
             node: NodeId(1),
             host_id: HostId([1; 16]),
             key: 1,
-            max_level: crate::Level::MAX
+            max_level: Level::MAX
         }),
         Reply::Incarnation(IncarnationId(1))
     );
@@ -120,7 +120,7 @@ fn a_drive_takes_no_more_registrants_than_it_says() {
 /// Identifiers are never reused, and an agent derives what it calls its controllers from its own.
 #[test]
 fn below_level_6_a_cluster_outlives_more_nodes_than_it_has_places() {
-    let mut cluster = Checked::cluster_at(crate::Level::SERVICES, 1, 256, geometry(1, 1));
+    let mut cluster = Checked::cluster_at(Level::SERVICES, 1, 256, geometry(1, 1));
     for index in 2..=u32::from(NODES_MAX) {
         cluster.accept(Command::AddNode(new_node(index)));
     }

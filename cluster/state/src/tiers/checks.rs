@@ -6,8 +6,8 @@ use weft_proto::units::{MIB, format_bytes};
 
 use crate::admission::Ledger;
 use crate::classes::format_classes;
+use crate::constants::COMPRESSED_MAP_FACTOR;
 use crate::map::Pool;
-use crate::reserve::COMPRESSED_MAP_FACTOR;
 use crate::{ClusterMap, ClusterState, Refusal};
 
 /// A fast pool needs so many times the page maps: for them, for their merges, and for writes.
@@ -148,7 +148,7 @@ impl ClusterState {
     }
 
     /// Says by how much the pool `fast` is too small for the page maps of the `served` pools once they are full, if it is.
-    pub(crate) fn fast_pool_shortage<'a>(
+    pub fn fast_pool_shortage<'a>(
         &self,
         fast: &Pool,
         served: impl Iterator<Item = &'a Pool>,

@@ -1,60 +1,15 @@
 //! The commands that choose a pool's drives and its fast pool, and move a volume to another pool.
 
-use std::collections::BTreeSet;
-
-use serde::{Deserialize, Serialize};
-use weft_proto::band::{DriveClass, Geometry};
+use weft_proto::band::Geometry;
 use weft_proto::id::{PoolId, VolumeId};
 
-use super::FastPool;
-use crate::command::NewPool;
+use crate::command::pools::{PlacementCommand, TierCommand};
 use crate::map::Pool;
+use crate::map::pool::FastPool;
 use crate::model::Operation;
 use crate::replay::OldFeature;
-use crate::rule::{PlacementCommand, check_shards};
+use crate::rule::check_shards;
 use crate::{ClusterState, Command, Refusal, Reply};
-
-/// A change to the drives that a pool or a volume uses.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TierCommand {
-    /// Creates a pool that takes exactly the classes of `new`.
-    CreatePool {
-        /// The pool.
-        new: NewPool,
-        /// As [`Pool::shards_per_domain`].
-        shards_per_domain: u8,
-        /// As [`Pool::fast_pool`].
-        fast_pool: Option<FastPool>,
-    },
-    /// Changes the classes of a pool, if its volumes still fit. Their owners then move the data on other drives.
-    SetClasses {
-        /// The pool.
-        pool: PoolId,
-        /// At least one.
-        classes: BTreeSet<DriveClass>,
-    },
-    /// Adds, changes or removes the fast pool of a pool. Each of its volumes follows with its next epoch.
-    SetFastPool {
-        /// The pool.
-        pool: PoolId,
-        /// As [`Pool::fast_pool`].
-        fast_pool: Option<FastPool>,
-    },
-    /// Moves a volume to another pool, if that has room.
-    MoveVolume {
-        /// The volume.
-        volume: VolumeId,
-        /// Its new pool.
-        pool: PoolId,
-        /// Its geometry there. By default [`Volume::geometry_in`](crate::map::Volume::geometry_in).
-        geometry: Option<Geometry>,
-    },
-    /// Sends a volume back to the pool from which it is being moved.
-    CancelMove {
-        /// The volume.
-        volume: VolumeId,
-    },
-}
 
 impl From<TierCommand> for Command {
     fn from(command: TierCommand) -> Self {

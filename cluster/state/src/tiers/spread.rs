@@ -1,33 +1,15 @@
 //! Counts the bands that a volume has outside its own pool.
 
-use std::collections::BTreeMap;
-
-use serde::{Deserialize, Serialize};
-use weft_proto::band::{Band, DriveClass, Tier};
+use weft_proto::band::{Band, Tier};
 use weft_proto::id::VolumeId;
 
-use crate::invariants::Violation;
+use crate::layout::BandSpread;
 use crate::map::Volume;
 use crate::replay::OldFeature;
+use crate::state::Violation;
 use crate::{ClusterMap, ClusterState};
 
-/// The drive space that a volume holds outside its own pool, in MiB.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct BandSpread {
-    /// In its fast pool.
-    pub fast_mib: u64,
-    /// In displaced bands, by the class of the chunk's drive. No entry is 0.
-    pub displaced_mib: BTreeMap<DriveClass, u64>,
-}
-
 impl BandSpread {
-    /// Returns all of it.
-    #[must_use]
-    pub fn total_mib(&self) -> u64 {
-        self.fast_mib + self.displaced_mib.values().sum::<u64>()
-    }
-
     /// Adds `band` once if `times` is 1, and takes it away if that is -1.
     fn count(&mut self, map: &ClusterMap, volume: &Volume, band: &Band, times: i64) {
         let mib = i64::from(band.chunk_size.mib()) * times;

@@ -2,16 +2,22 @@
 
 use std::collections::BTreeSet;
 
-use weft_proto::band::{BandPurpose, ChunkSize, DriveClass};
-use weft_proto::id::{DriveId, DriveUuid, IncarnationId, NodeId, VolumeId};
+use weft_placement::DomainLevel;
+use weft_proto::band::{Band, BandPurpose, ChunkSize, DriveClass, Geometry, Tier};
+use weft_proto::id::{DriveId, DriveUuid, IncarnationId, NodeId, PoolId, VolumeId};
 use weft_proto::media::Media;
 
-use super::*;
+use crate::bands::BandPage;
+use crate::command::BandRequest;
+use crate::command::pools::TierCommand;
 use crate::command::{DriveCommand, NewDrive, NewPool};
-use crate::map::{DomainLevel, DriveHome};
-use crate::propose::{BandRequest, propose_bands};
+use crate::leader::propose::propose_bands;
+use crate::map::pool::FastPool;
+use crate::map::volume::VolumeTiers;
+use crate::map::{DriveCondition, DriveHome, DriveState};
+use crate::tests::led::Led;
 use crate::tests::{Checked, geometry};
-use crate::{Command, Reply};
+use crate::{Command, Refusal, Reply};
 
 const SLOW: PoolId = PoolId(1);
 const FAST: PoolId = PoolId(2);
@@ -64,11 +70,7 @@ impl Checked {
             &Vec::from_iter(self.state.map.drives.keys().map(|drive| drive.0)),
         );
         self.begin(volume, 1).unwrap();
-        let recovered = self
-            .state
-            .epoch_grant(volume, crate::BandPage::ALL)
-            .unwrap()
-            .recover;
+        let recovered = self.state.epoch_grant(volume, BandPage::ALL).unwrap().recover;
         let band = self.band_in(volume, Tier::Capacity);
         self.accept(Command::FinishTakeover {
             update: self.root(volume, band.id, &[]),
@@ -159,7 +161,7 @@ fn a_drive_that_only_the_fast_pool_needs_is_no_last_copy() {
     cluster.accept(Command::DeletePool { pool: FAST });
     cluster.accept(create("fast", DriveClass::Scm, geometry(1, 2)));
     cluster.accept(set_fast(SLOW, Some(PoolId(3)), false));
-    let mut led = crate::tests::led::Led::new(cluster);
+    let mut led = Led::new(cluster);
     led.run(4, &|node, report| {
         report.drives.used.extend((1..=6).map(DriveId));
         report
@@ -168,7 +170,7 @@ fn a_drive_that_only_the_fast_pool_needs_is_no_last_copy() {
             .extend((node != 1).then_some(DriveId(4)));
     });
     let condition = led.cluster.state.map.drives[&DriveId(4)].condition;
-    assert_eq!(condition, crate::map::DriveCondition::Unreachable);
+    assert_eq!(condition, DriveCondition::Unreachable);
 }
 
 #[test]
@@ -270,7 +272,7 @@ fn an_epoch_gets_no_fast_tier_while_the_fast_pool_takes_no_writes() {
     cluster.reopen(volume);
     let mut map = cluster.state.map.clone();
     let mut lose = |drive| {
-        map.drives.get_mut(&DriveId(drive)).unwrap().state = crate::map::DriveState::Failed;
+        map.drives.get_mut(&DriveId(drive)).unwrap().state = DriveState::Failed;
         let volume = &map.volumes[&volume];
         (
             map.next_fast_tier(volume).is_some(),

@@ -1,11 +1,13 @@
 //! Wrong clocks, on one node and on all.
 
-use weft_proto::id::{PoolId, VolumeId};
+use weft_proto::id::{NodeId, PoolId, VolumeId};
 
-use super::*;
-use crate::healing::HealCommand;
+use super::Clocks;
+use crate::Command;
+use crate::command::drives::HealCommand;
+use crate::command::security::{PublicKey, SecurityCommand};
+use crate::command::services::ServiceCommand;
 use crate::report::AgentReport;
-use crate::security::{PublicKey, SecurityCommand};
 use crate::tests::Checked;
 use crate::tests::led::{Led, NO_FAULT};
 

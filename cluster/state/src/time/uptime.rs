@@ -4,67 +4,12 @@
 //! upgrade or a recovery finds.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
-use crate::invariants::Violation;
-use crate::security::{Security, Summary};
-use crate::services::Services;
-use crate::{ClusterState, Command, Reply};
-
-/// While a period runs, the uptime is committed at least this often. A change of leader loses as much.
-const TICK_SECONDS: u64 = 60;
-
-/// The uptimes at which credentials and join tokens end, whatever the clocks say.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Deadlines {
-    /// By name. The first number is the certificate's expiry, which a renewal changes.
-    credentials: BTreeMap<String, (u64, u64)>,
-    tokens: BTreeMap<String, u64>,
-}
-
-impl Deadlines {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.credentials.is_empty() && self.tokens.is_empty()
-    }
-
-    fn of_credential(&self, name: &str, expires_at: u64) -> Option<u64> {
-        let (expiry, deadline) = self.credentials.get(name)?;
-        (*expiry == expires_at).then_some(*deadline)
-    }
-}
-
-/// Measures the uptime during one leadership.
-#[derive(Debug, Default)]
-pub(crate) struct Ticker {
-    /// The committed uptime at its start, and the monotonic time then.
-    start: Option<(u64, Duration)>,
-}
-
-impl Ticker {
-    /// Returns a tick if a period has to start, has ended, or has run for a while.
-    pub(crate) fn decide(&mut self, now: Duration, time: u64, state: &ClusterState) -> Option<Command> {
-        let map = &state.map;
-        let (before, since) = *self.start.get_or_insert((map.uptime, now));
-        let uptime = before.saturating_add(now.saturating_sub(since).as_secs());
-        let of_volumes = map
-            .existing_volumes()
-            .flat_map(|volume| volume.services.period_ends());
-        // Scheduled backups record the uptime, for their retention.
-        let of_backups = (!map.repositories.is_empty()).then_some(Some(u64::MAX));
-        let of_stop = map.stop_reservation.as_ref().map(|reservation| reservation.end);
-        let mut ends = of_volumes
-            .chain(state.security.period_ends())
-            .chain(of_backups)
-            .chain(of_stop);
-        let is_due =
-            |end: u64| end > map.uptime && uptime >= end.min(map.uptime.saturating_add(TICK_SECONDS));
-        ends.any(|end| end.is_none_or(is_due))
-            .then_some(Command::Tick { uptime, time })
-    }
-}
+use crate::map::security::Summary;
+use crate::model::record::Services;
+use crate::state::Violation;
+use crate::state::trust::Security;
+use crate::{ClusterState, Reply};
 
 impl ClusterState {
     pub(crate) fn tick(&mut self, uptime: u64, time: u64) -> Reply {
@@ -104,7 +49,7 @@ fn rounded_up(uptime: u64) -> u64 {
 
 impl Services {
     /// Returns the uptime at which each period ends, or `None` for one that has not started.
-    fn period_ends(&self) -> impl Iterator<Item = Option<u64>> {
+    pub fn period_ends(&self) -> impl Iterator<Item = Option<u64>> {
         let snapshots = self.snapshots.values().filter_map(|snapshot| {
             let every = snapshot.schedule()?;
             Some(snapshot.retained_until(every, self.schedules.get(&every)?))
@@ -131,7 +76,7 @@ impl Services {
 
 impl Security {
     /// As [`Services::period_ends`].
-    fn period_ends(&self) -> impl Iterator<Item = Option<u64>> {
+    pub fn period_ends(&self) -> impl Iterator<Item = Option<u64>> {
         let credentials = self.trust.credentials.iter().filter_map(|(name, grant)| {
             let certificate = grant
                 .holder

@@ -1,9 +1,10 @@
-use weft_proto::id::{IncarnationId, NodeId};
+use weft_proto::id::{IncarnationId, MapVersion, NodeId, VolumeId};
+use weft_proto::nqn::Nqn;
 
-use super::*;
-use crate::Command;
-use crate::secrets::{Holder, Kind, Secret, SecretChange, SecretCommand, SecretSet};
+use crate::command::hosts::{Secret, SecretChange, SecretCommand, SecretSet};
+use crate::map::hosts::{Holder, Kind};
 use crate::tests::Checked;
+use crate::{Command, Refusal, Reply};
 
 fn host() -> Nqn {
     "nqn.2026-11.org.example:host".parse().unwrap()

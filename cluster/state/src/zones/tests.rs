@@ -1,17 +1,20 @@
 use std::collections::BTreeSet;
 
-use weft_proto::band::{Band, BandPurpose, Tier};
-use weft_proto::id::{DriveUuid, IncarnationId, NodeId, PoolId};
+use weft_placement::DomainLevel;
+use weft_proto::band::{Band, BandPurpose, ChunkSize, DriveClass, Tier};
+use weft_proto::id::{DriveId, DriveUuid, IncarnationId, NodeId, PoolId, VolumeId};
+use weft_proto::media::Zones;
 use weft_proto::scan_set::Coverage;
 
-use super::*;
-use crate::command::{DriveCommand, NewPool, NewVolume};
-use crate::map::{DomainLevel, DriveHome};
-use crate::propose::{BandRequest, propose_bands};
-use crate::scan_sets::ScanSetCommand;
+use crate::command::BandRequest;
+use crate::command::drives::ScanSetCommand;
+use crate::command::pools::TierCommand;
+use crate::command::{DriveCommand, NewDrive, NewPool, NewVolume};
+use crate::leader::propose::propose_bands;
+use crate::map::DriveHome;
+use crate::map::pool::FastPool;
 use crate::tests::{Checked, geometry, new_volume};
-use crate::tiers::{FastPool, TierCommand};
-use crate::{Command, Reply};
+use crate::{Command, Refusal, Reply};
 
 const FAST: PoolId = PoolId(1);
 const ZONED: PoolId = PoolId(2);

@@ -12,7 +12,7 @@ use weft_auth::Hash;
 use weft_message::message;
 use weft_proto::grpc::admin::InspectRequest;
 use weft_proto::nqn::Nqn;
-use weft_state::hosts::{CSI_PREFIX, HostKind, MOUNT_PREFIX, Network, Proof, ProofCommand, network};
+use weft_state::hosts::{CSI_PREFIX, HostKind, MOUNT_PREFIX, Network, Proof, ProofCommand};
 use weft_state::secrets::{Holder, Kind, Secret, SecretChange};
 use weft_state::{ClusterMap, Feature, Scope};
 
@@ -109,7 +109,7 @@ impl HostProof {
 
 impl std::fmt::Display for HostProof {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let from = network::list(&self.from);
+        let from = Network::list(&self.from);
         match self.proof {
             ProofKind::Secret if self.from.is_empty() => f.write_str("secret"),
             ProofKind::Secret => write!(f, "secret, from {from}"),
@@ -403,7 +403,7 @@ pub(super) fn check_addresses(
     let mut addresses = addresses_of(connections);
     addresses.retain(|address| !networks.iter().any(|network| network.contains(*address)));
     if !addresses.is_empty() {
-        let others = network::list(&Vec::from_iter(addresses.into_iter().map(Network::from)));
+        let others = Network::list(&Vec::from_iter(addresses.into_iter().map(Network::from)));
         return Err(Error::refused(format!(
             "host {host} is connected from {others}, and could not reconnect from there"
         ))

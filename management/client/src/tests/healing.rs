@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use weft_health::HealthStatus;
 use weft_state::Level;
 use weft_state::events::Event;
-use weft_state::health::HealthStatus;
 use weft_state::map::{DriveClass, DriveState, NodeState, Origin};
 
 use super::*;

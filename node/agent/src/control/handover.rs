@@ -9,10 +9,10 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use futures_util::future::join_all;
 use weft_client::{Client, view};
+use weft_leader::plan_moves;
 use weft_metadata::MetadataClient;
 use weft_proto::id::{NodeId, VolumeId};
 use weft_state::fitness::FitnessCommand;
-use weft_state::leader::plan_moves;
 use weft_state::map::{Phase, Volume};
 use weft_state::{ClusterMap, Command};
 

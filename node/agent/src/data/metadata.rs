@@ -6,9 +6,9 @@ use weft_metadata::DriveUsage;
 use weft_metadata::client::{ClientError, MetadataClient};
 use weft_proto::band::{Band, EpochGrant, Replacement};
 use weft_proto::id::{IncarnationId, VolumeId};
+use weft_state::command::BandRequest;
 use weft_state::command::ReplacementRequest;
 use weft_state::healing::{DriveFill, QuarantinedChunk};
-use weft_state::propose::BandRequest;
 use weft_state::{Command, Reply};
 
 /// Adapts a [`MetadataClient`] to the [`Metadata`] trait.

@@ -9,9 +9,9 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use metrics_exporter_prometheus::formatting::{sanitize_label_value, write_help_line, write_type_line};
+use weft_health::ClusterHealth;
 use weft_proto::id::VolumeId;
 use weft_state::ClusterMap;
-use weft_state::health::ClusterHealth;
 use weft_state::map::{Drive, DriveCondition, DriveState};
 use weft_state::redundancy::VolumeHealth;
 use weft_state::report::AgentReport;
@@ -367,10 +367,10 @@ fn add_verdict(series: &mut Series, health: &ClusterHealth) {
 
 #[cfg(test)]
 mod tests {
+    use weft_health::{RaftView, assess};
     use weft_proto::band::Geometry;
     use weft_proto::id::{Epoch, IncarnationId, LayerId, PoolId};
     use weft_state::ClusterState;
-    use weft_state::health::{RaftView, assess};
     use weft_state::map::{Phase, Presentation, Volume};
     use weft_state::report::{Reports, VolumeReport};
 

@@ -2,11 +2,11 @@
 //!
 //! `weft join`, `weft drive add` and `weft upgrade finish` need agents, so `Do` has their effect on the state.
 
+use weft_health::Code;
 use weft_proto::id::{DriveId, MapVersion, NodeId, VolumeId};
 use weft_proto::space::Stall;
 use weft_state::admission::SpaceCommand;
 use weft_state::healing::HealCommand;
-use weft_state::health::Code;
 use weft_state::map::DriveClass;
 use weft_state::map::DriveCondition::{Slow, Unreachable};
 use weft_state::map::DriveState::{Failed, Offline};

@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use weft_leader::propose::{propose_bands, propose_replacement};
 use weft_metadata::service::voters_among;
 use weft_proto::band::{Band, BandPurpose, ChunkSize, RootPointer, RootUpdate};
 use weft_proto::id::{BandId, NodeId, StripeNumber, VolumeId};
 use weft_proto::space::{SpaceUsage, Stall};
 use weft_proto::units::MIB;
 use weft_state::admission::SpaceCommand;
+use weft_state::command::BandRequest;
 use weft_state::command::ReplacementRequest;
 use weft_state::map::{NodeState, Phase, Volume};
-use weft_state::propose::{BandRequest, propose_bands, propose_replacement};
 use weft_state::redundancy::{Domains, MissingDrives, Redundancy};
 use weft_state::report::{AgentReport, Blocked, VolumeReport};
 use weft_state::scrub::ScrubProgress;

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, FileType, Mode, mknodat};
+use weft_health::Code;
 use weft_node::config::{ApiConfig, RepositoryConfig};
 use weft_node::local_cluster::Agents;
-use weft_state::health::Code;
 use weft_state::security::AUTHORITIES_MAX;
 
 use super::Advice;

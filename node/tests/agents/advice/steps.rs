@@ -5,8 +5,8 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
+use weft_health::{Check, Code, Severity};
 use weft_metadata::testing::StandIn;
-use weft_state::health::{Check, Code, Severity};
 
 use super::world::World;
 use super::{Advice, checks, finding};

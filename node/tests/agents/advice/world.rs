@@ -3,13 +3,13 @@
 use std::net::Ipv4Addr;
 
 use tokio::net::TcpSocket;
+use weft_health::Code;
 use weft_metadata::testing::Leader;
 use weft_proto::band::{BandPurpose, ChunkSize, Geometry};
 use weft_proto::id::{ClusterId, DriveId, DriveUuid, HostId, NodeId, PoolId, SnapshotId, VolumeId};
 use weft_proto::media::Zones;
 use weft_state::command::{NewDrive, NewNode, NewPool, NewVolume};
 use weft_state::healing::HealCommand;
-use weft_state::health::Code;
 use weft_state::map::{
     Cluster, DomainLevel, DriveClass, DriveCondition, DriveHome, DriveState, NodeState, Origin, Presentation,
     Settings, Volume,

@@ -5,8 +5,8 @@ use std::io::Read as _;
 use std::process::Stdio;
 
 use serde_json::json;
+use weft_health::Code;
 use weft_node::config::{ApiConfig, RepositoryConfig};
-use weft_state::health::Code;
 
 use super::{eventually, expect, json, words};
 use crate::advice::Advice;

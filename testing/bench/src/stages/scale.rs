@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use weft_incarnation::healing::count_rebuilds;
+use weft_leader::drives::DrivePolicy;
+use weft_leader::owners::OwnerPolicy;
+use weft_leader::propose::propose_replacement;
 use weft_proto::id::{DriveId, NodeId, VolumeId};
 use weft_state::command::ReplacementRequest;
 use weft_state::copy::StateCopy;
 use weft_state::delta::{NodeView, ViewUpdate};
-use weft_state::leader::drives::DrivePolicy;
-use weft_state::leader::owners::OwnerPolicy;
 use weft_state::map::DriveState;
-use weft_state::propose::propose_replacement;
 use weft_state::{BandPage, ClusterState, Command};
 use weft_volume::usage::BandUsage;
 

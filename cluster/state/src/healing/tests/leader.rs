@@ -2,9 +2,17 @@
 
 use std::time::Duration;
 
-use super::*;
+use weft_proto::band::{Band, Geometry};
+use weft_proto::id::{DriveId, IncarnationId, NodeId};
+
+use super::{drain, ids, serving, set_state};
+use crate::Command;
+use crate::command::drives::HealCommand;
 use crate::leader::drives::DrivePolicy;
+use crate::map::{Drive, DriveCondition, DriveState, Origin};
+use crate::redundancy::MissingDrives;
 use crate::report::{AgentReport, DriveObservations, Reports, VolumeReport};
+use crate::tests::{Checked, geometry};
 
 struct Leader {
     cluster: Checked,

@@ -1,10 +1,15 @@
 //! Chunks leave quarantine only by their writer's word about one stay, and rebuilds cannot fill it.
 
-use weft_proto::band::Replacement;
+use weft_proto::band::{Band, Replacement};
+use weft_proto::id::{DriveId, Epoch, IncarnationId};
 
-use super::*;
+use super::{serving, set_state};
 use crate::command::ReplacementRequest;
-use crate::propose::propose_replacement;
+use crate::command::drives::{HealCommand, QuarantinedChunk};
+use crate::leader::propose::propose_replacement;
+use crate::map::DriveState;
+use crate::tests::{Checked, geometry};
+use crate::{Command, Refusal, Reply};
 
 const WRITER: IncarnationId = IncarnationId(1);
 

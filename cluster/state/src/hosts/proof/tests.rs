@@ -1,12 +1,18 @@
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::*;
+use weft_proto::id::{PoolId, VolumeId};
+use weft_proto::nqn::Nqn;
+
+use crate::command::hosts::{Proof, ProofCommand, Secret, SecretChange, SecretCommand, Sighting};
+use crate::command::security::{Grant, PublicKey, Role, SecurityCommand};
 use crate::command::{NewPool, NewVolume};
 use crate::health::{RaftView, Severity, assess};
+use crate::hosts::CSI_PREFIX;
+use crate::map::hosts::{Holder, Kind};
 use crate::secrets::HOLDERS_MAX;
-use crate::security::{Grant, PublicKey, SecurityCommand};
 use crate::tests::random::Seeded;
 use crate::tests::{Checked, new_volume};
+use crate::{Command, Reply};
 
 fn cluster() -> (Checked, VolumeId, VolumeId) {
     let mut cluster = Checked::secure();
@@ -20,7 +26,7 @@ fn cluster() -> (Checked, VolumeId, VolumeId) {
 
 fn add_operator(cluster: &mut Checked, name: &str, pool: PoolId) {
     let grant = Grant {
-        holder: crate::security::Holder {
+        holder: crate::command::security::Holder {
             key: PublicKey(vec![100 + name.len() as u8; 65]),
             certificate: None,
         },

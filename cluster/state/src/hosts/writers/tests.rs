@@ -1,6 +1,8 @@
 use weft_proto::id::{NodeId, VolumeId};
+use weft_proto::nqn::Nqn;
 
-use super::*;
+use super::guest_of_node;
+use crate::hosts::{CSI_PREFIX, MOUNT_PREFIX};
 use crate::tests::{Checked, geometry, new_volume};
 use crate::{Command, Level};
 

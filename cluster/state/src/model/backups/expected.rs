@@ -7,10 +7,13 @@ use std::collections::BTreeSet;
 use weft_proto::id::VolumeId;
 
 use super::REPOSITORIES_MAX;
-use crate::map::Volume;
-use crate::model::Operation;
-use crate::services::Services;
-use crate::{ClusterMap, ClusterState, Feature, Level, Refusal, names};
+use crate::level::{Feature, Level};
+use crate::map::{ClusterMap, Volume};
+use crate::model::kind::Operation;
+use crate::model::record::Services;
+use crate::names;
+use crate::refusal::Refusal;
+use crate::state::ClusterState;
 
 impl Services {
     /// Adds the repositories that the other site names. That site's input is not trusted.

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{BackupSchedule, Retention};
-use crate::ClusterMap;
-use crate::map::Volume;
+use crate::map::schedules::{BackupSchedule, Retention};
+use crate::map::{ClusterMap, Volume};
 
 const OWN: &str = "volume";
 

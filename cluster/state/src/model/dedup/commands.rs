@@ -2,109 +2,29 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
 use weft_message::message;
 use weft_proto::band::Geometry;
 use weft_proto::dedup::STORE_BYTES;
-use weft_proto::id::{Epoch, PoolId, VolumeId};
+use weft_proto::id::{PoolId, VolumeId};
 use weft_proto::units::BLOCK_BYTES;
 
-use super::{Obstacle, PassResult, Sharing, Store};
-use crate::command::NewVolume;
+use crate::command::services::{DedupCommand, ServiceCommand};
+use crate::command::{Command, NewVolume, Reply};
+use crate::hash::mix;
+use crate::map::services::Base;
 use crate::map::{Presentation, Volume};
-use crate::model::{Kind, Promises};
-use crate::services::{Acts, Base, ServiceCommand, Snapshot, conflict};
-use crate::working_set::mix;
-use crate::{ClusterState, Command, Refusal, Reply, invalid};
+use crate::model::kind::Kind;
+use crate::model::promise::Promises;
+use crate::model::record::{PassResult, Services, Sharing, Snapshot, Store};
+use crate::refusal::{Refusal, conflict, invalid};
+use crate::state::ClusterState;
 
 /// Bytes of a pool's name that are part of its store's.
 const STEM_BYTES: usize = 80;
 
-/// A change of de-duplication.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(
-    missing_docs,
-    reason = "fields are documented where their names do not say it all"
-)]
-pub enum DedupCommand {
-    /// Turns it on for a pool, or off if the pool has room for the copies.
-    SetPool { pool: PoolId, is_on: bool },
-    /// Asks for a pass, unless the pool's store has got a request with this number. The pool's volumes join the store, which
-    /// is created if necessary.
-    Start {
-        pool: PoolId,
-        pass: u64,
-        /// The proposer's clock, in seconds since 1970.
-        at: u64,
-    },
-    /// The store's owner is this far with a pass.
-    Progress {
-        volume: VolumeId,
-        epoch: Epoch,
-        done_bytes: u64,
-    },
-    /// The store's owner has finished a pass, and asks for a snapshot of the store.
-    Finish {
-        volume: VolumeId,
-        epoch: Epoch,
-        pass: u64,
-        result: PassResult,
-        /// The UUID of the snapshot, which the owner generates.
-        uuid: [u8; 16],
-    },
-    /// A member's owner holds one more snapshot. `serial` is one above that of the [`Sharing`] that it has seen.
-    Hold {
-        volume: VolumeId,
-        epoch: Epoch,
-        serial: u64,
-        snapshot: Base,
-    },
-    /// A member's owner has published a root that needs at most the snapshots with these UUIDs.
-    Release {
-        volume: VolumeId,
-        epoch: Epoch,
-        serial: u64,
-        keep: Vec<[u8; 16]>,
-    },
-    /// A member's owner has gone through the matches of the snapshot with this UUID.
-    Matched {
-        volume: VolumeId,
-        epoch: Epoch,
-        serial: u64,
-        uuid: [u8; 16],
-    },
-    /// A member's owner cannot copy its shared blocks back.
-    Stalled {
-        volume: VolumeId,
-        epoch: Epoch,
-        serial: u64,
-        obstacle: Obstacle,
-    },
-    /// Deletes the snapshots of a store that are no longer needed, or the store itself. The leader proposes it.
-    Collect { store: VolumeId },
-    /// Sets [`Store::is_sound`], and from level 8 on records what the store's bands survive. The leader proposes it.
-    SetSound { store: VolumeId, is_sound: bool },
-}
-
 impl From<DedupCommand> for Command {
     fn from(command: DedupCommand) -> Self {
         ServiceCommand::Dedup(command).into()
-    }
-}
-
-impl DedupCommand {
-    pub(crate) fn acts(&self) -> Acts {
-        match *self {
-            Self::SetPool { .. } | Self::Start { .. } | Self::Collect { .. } | Self::SetSound { .. } => {
-                Acts::AsAdministrator
-            }
-            Self::Progress { volume, epoch, .. }
-            | Self::Finish { volume, epoch, .. }
-            | Self::Hold { volume, epoch, .. }
-            | Self::Release { volume, epoch, .. }
-            | Self::Matched { volume, epoch, .. }
-            | Self::Stalled { volume, epoch, .. } => Acts::AsOwner(volume, epoch),
-        }
     }
 }
 
@@ -320,7 +240,7 @@ impl ClusterState {
         })?;
         let store = self.volume_mut(id)?;
         store.size_bytes = STORE_BYTES;
-        store.services = crate::services::Services {
+        store.services = Services {
             store: Some(Store::default()),
             ..Default::default()
         };
@@ -379,7 +299,7 @@ impl ClusterState {
     }
 
     /// Returns the space that the shared blocks of `volume` would take in its own bands, without parity.
-    pub(crate) fn unshared_bytes(&self, volume: &Volume) -> u64 {
+    pub fn unshared_bytes(&self, volume: &Volume) -> u64 {
         let usage = self.layouts.get(&volume.id).and_then(|layout| layout.usage);
         let shared_bytes = usage.map_or(0, |usage| usage.published.shared_bytes);
         let compressed = |hold: &Base| {

@@ -6,14 +6,15 @@ use weft_proto::band::Geometry;
 use weft_proto::id::SnapshotId;
 use weft_proto::space::Admission;
 
-use super::{DedupCommand, Store};
-use crate::map::{Pool, Volume};
-use crate::model::Promises;
-use crate::redundancy::VolumeHealth;
+use crate::command::Command;
+use crate::command::history::VolumeHealth;
+use crate::command::services::DedupCommand;
+use crate::map::{ClusterMap, Pool, Volume};
+use crate::model::promise::Promises;
+use crate::model::record::Store;
 use crate::replay::OldFeature;
-use crate::report::Reports;
-use crate::report::owner_report;
-use crate::{ClusterMap, ClusterState, Command};
+use crate::report::{Reports, owner_report};
+use crate::state::ClusterState;
 
 /// The time between two passes.
 const PERIOD_SECONDS: u64 = 6 * 3600;
@@ -47,7 +48,7 @@ impl Store {
 
 impl ClusterState {
     /// Returns the commands that bring [`Store::is_sound`] in line with the owners' reports, and the stores' strengths with their bands.
-    pub(crate) fn soundness_updates(&self, reports: &Reports) -> Vec<Command> {
+    pub fn soundness_updates(&self, reports: &Reports) -> Vec<Command> {
         let update = |volume: &Volume| {
             let store = volume.services.store.as_ref()?;
             let is_sound = !volume.has_unrepaired()

@@ -4,12 +4,14 @@ use weft_proto::band::Geometry;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::VolumeId;
 
-use super::Store;
-use crate::map::Volume;
-use crate::model::{Assessor, Promises, Strength};
+use crate::command::Reply;
+use crate::map::{ClusterMap, Volume};
+use crate::model::promise::Promises;
+use crate::model::protection::Assessor;
+use crate::model::record::{Store, Strength};
+use crate::refusal::{Refusal, conflict};
 use crate::replay::OldFeature;
-use crate::services::conflict;
-use crate::{ClusterMap, ClusterState, Refusal, Reply};
+use crate::state::ClusterState;
 
 /// What a store's settings promise, and what its bands survive.
 #[derive(Clone, Copy)]

@@ -3,13 +3,13 @@
 use weft_proto::id::{Epoch, PoolId, SnapshotId, VolumeId};
 use weft_proto::space::SpaceUsage;
 
-use super::DedupCommand as D;
-use super::*;
-use crate::redundancy::VolumeHealth;
+use crate::command::history::VolumeHealth;
+use crate::command::services::{DedupCommand as D, NewSnapshot, ServiceCommand};
+use crate::command::{Command, Reply};
+use crate::map::services::Base;
+use crate::model::record::PassResult;
 use crate::report::AgentReport;
-use crate::services::{NewSnapshot, ServiceCommand};
-use crate::tests::{Checked, geometry};
-use crate::{Command, Reply};
+use crate::tests::{Checked, geometry, new_volume};
 
 const POOL: PoolId = PoolId(1);
 const EPOCH: Epoch = Epoch(1);
@@ -300,7 +300,7 @@ fn a_store_keeps_its_parity_for_a_volume_that_is_leaving() {
 #[test]
 fn no_volume_joins_a_store_that_stops_in_an_outage_which_it_would_survive() {
     let create = |cluster: &mut Checked, name: &str, geometry| {
-        let mut new = crate::tests::new_volume(name);
+        let mut new = new_volume(name);
         new.geometry = Some(geometry);
         cluster.accept(Command::CreateVolume(new));
         cluster.state.map.volume_named(name).unwrap().id

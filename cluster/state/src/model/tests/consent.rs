@@ -1,11 +1,20 @@
 //! Nothing lowers protection or retention unasked.
 
-use super::*;
-use crate::healing::HealCommand;
-use crate::rule::PlacementCommand;
-use crate::security::Role;
-use crate::services::replication::Replication;
-use crate::services::{BackupCommand, BackupSchedule, BackupScope, LabelCommand, NewSnapshot, Retention};
+use weft_placement::{DomainLevel, DriveClass};
+use weft_proto::id::NodeId;
+
+use super::{POOL, cluster, described, moved};
+use crate::command::drives::HealCommand;
+use crate::command::pools::{PlacementCommand, TierCommand};
+use crate::command::security::Role;
+use crate::command::services::{BackupCommand, BackupScope, LabelCommand, NewSnapshot, ServiceCommand};
+use crate::command::{Command, NewVolume, Reply};
+use crate::level::Level;
+use crate::map::replication::Replication;
+use crate::map::schedules::{BackupSchedule, Retention};
+use crate::model::kind::Kind;
+use crate::model::purpose::Purpose;
+use crate::tests::{Checked, geometry, new_volume};
 
 impl Checked {
     /// Checks that `command` is refused with `text`, that the client foresees that, and that consent lets it through.
@@ -301,6 +310,6 @@ fn a_schedule_that_takes_over_deletes_no_snapshot_of_the_former_one() {
         services
             .snapshots
             .values()
-            .all(|snapshot| snapshot.purpose() == crate::services::Purpose::Released)
+            .all(|snapshot| snapshot.purpose() == Purpose::Released)
     );
 }

@@ -1,6 +1,22 @@
 //! Clones that are stronger than their bases.
 
-use super::*;
+use weft_placement::{DomainLevel, DriveClass};
+use weft_proto::id::{NodeId, PoolId, VolumeId};
+use weft_proto::units::MIB;
+
+use super::{POOL, cluster, described, moved, strength};
+use crate::command::drives::HealCommand;
+use crate::command::pools::{SpaceCommand, TierCommand};
+use crate::command::services::{GapCommand, ServiceCommand};
+use crate::command::{Command, NewVolume, Reply};
+use crate::health::{self, Code, RaftView, Severity};
+use crate::level::Level;
+use crate::map::Origin;
+use crate::map::pool::FastPool;
+use crate::map::services::WrappedKey;
+use crate::model::gaps::{Cause, Closing};
+use crate::report::{AgentReport, Reports};
+use crate::tests::{Checked, geometry, new_volume};
 
 fn weak_base(level: Level) -> (Checked, VolumeId, VolumeId) {
     let mut cluster = cluster(level);
@@ -85,7 +101,7 @@ fn a_clone_does_not_wait_for_a_base_that_has_no_room() {
     let base = cluster.created(Command::CreateVolume(large("base", POOL, 0)));
     let middle = cluster.clone_as(base, large("middle", pool, 1), None);
     let last = cluster.clone_as(middle, large("last", POOL, 1), None);
-    cluster.accept(crate::admission::SpaceCommand::SetQuota { pool, bytes: 8 * MIB }.into());
+    cluster.accept(SpaceCommand::SetQuota { pool, bytes: 8 * MIB }.into());
     forget_snapshot_sizes(&mut cluster);
     assert_eq!(
         due_with(&cluster, base, 100 * MIB),
@@ -182,7 +198,7 @@ fn a_move_to_a_pool_whose_fast_pool_has_the_base_ends() {
     let mut cluster = cluster(Level::MAX);
     cluster.add_drives_of(DriveClass::Scm, 256);
     let pool = cluster.other_pool("fast", geometry(2, 1), DomainLevel::Node, DriveClass::Scm);
-    let fast_pool = Some(crate::tiers::FastPool {
+    let fast_pool = Some(FastPool {
         pool,
         may_be_weaker: false,
     });
@@ -317,10 +333,10 @@ fn an_outage_is_no_gap() {
         ..new_volume("base")
     }));
     let clone = cluster.clone_as(base, described("clone", geometry(1, 2)), None);
-    cluster.accept(Command::Heal(crate::healing::HealCommand::SetOut {
+    cluster.accept(Command::Heal(HealCommand::SetOut {
         drives: [4, 5].map(weft_proto::id::DriveId).into(),
         out: true,
-        by: crate::map::Origin::Automatic,
+        by: Origin::Automatic,
     }));
     assert_eq!((cluster.lead(), cluster.gaps(clone)), (0, vec![]));
 }

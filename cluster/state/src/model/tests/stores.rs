@@ -1,7 +1,23 @@
 //! A store is as safe as each volume whose blocks it has.
 
-use super::*;
-use crate::services::{DedupCommand, PassResult};
+use weft_placement::{DomainLevel, DriveClass};
+use weft_proto::band::{Geometry, Tier};
+use weft_proto::id::VolumeId;
+use weft_proto::space::SpaceUsage;
+use weft_proto::units::MIB;
+
+use super::{POOL, cluster, moved};
+use crate::command::Command;
+use crate::command::pools::TierCommand;
+use crate::command::services::DedupCommand;
+use crate::health::Code;
+use crate::level::Level;
+use crate::map::Origin;
+use crate::map::pool::FastPool;
+use crate::map::scrub::ScrubProgress;
+use crate::model::gaps::{Cause, Closing};
+use crate::model::record::PassResult;
+use crate::tests::{Checked, geometry, new_volume};
 
 impl Checked {
     fn start_pass(&mut self, pass: u64) -> VolumeId {
@@ -163,7 +179,7 @@ fn a_member_has_a_gap_while_its_store_has_bands_in_a_former_fast_pool() {
     let (mut cluster, volume, store) = sharing(Level::MAX, geometry(2, 1));
     cluster.add_drives_of(DriveClass::Scm, 256);
     let fast = cluster.other_pool("fast", geometry(1, 1), DomainLevel::Node, DriveClass::Scm);
-    let fast_pool = crate::tiers::FastPool {
+    let fast_pool = FastPool {
         pool: fast,
         may_be_weaker: false,
     };
@@ -207,7 +223,7 @@ fn damage_in_a_store_reaches_the_clones_of_its_members() {
     let clone = cluster.clone_as(member, new_volume("clone"), None);
     let volume = store;
     let pass = 1;
-    let by = crate::map::Origin::Operator;
+    let by = Origin::Operator;
     cluster.accept(Command::StartScrub {
         volume,
         pass,
@@ -218,7 +234,7 @@ fn damage_in_a_store_reaches_the_clones_of_its_members() {
         volume,
         epoch: cluster.state.map.volumes[&store].epoch,
         pass,
-        progress: crate::scrub::ScrubProgress {
+        progress: ScrubProgress {
             unrepaired: 1,
             ..Default::default()
         },

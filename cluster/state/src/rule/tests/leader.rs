@@ -1,11 +1,19 @@
 //! The leader's decisions for two servers and a witness.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::*;
+use weft_placement::DomainLevel;
+use weft_proto::id::{DriveId, IncarnationId, NodeId};
+
+use super::{VOLUME, serving};
+use crate::command::Command;
+use crate::command::pools::PlacementCommand;
 use crate::leader::drives::DrivePolicy;
 use crate::leader::plan_moves;
+use crate::map::{DriveState, NodeState};
 use crate::report::{AgentReport, Reports};
+use crate::tests::{Checked, geometry};
 
 fn set_witness(node: u32, witness: bool) -> Command {
     PlacementCommand::SetWitness {
@@ -47,10 +55,7 @@ fn decide_with(cluster: &mut Checked, lost: &[BTreeSet<DriveId>; 3]) -> BTreeSet
         }
         // An agent that has lost its volumes starts again.
         let map = &cluster.state.map;
-        let down = map
-            .nodes
-            .values()
-            .find(|node| node.state == crate::map::NodeState::Down);
+        let down = map.nodes.values().find(|node| node.state == NodeState::Down);
         if let Some(node) = down.map(|node| node.id) {
             cluster.start(node);
         }

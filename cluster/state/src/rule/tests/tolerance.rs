@@ -1,9 +1,14 @@
 //! The failures that health says may happen.
 
-use super::*;
+use weft_placement::DomainLevel;
+use weft_proto::id::{DriveId, IncarnationId, NodeId};
+
+use super::{VOLUME, serving};
+use crate::command::history::VolumeHealth;
 use crate::health::{ClusterHealth, RaftView, Severity, assess};
-use crate::redundancy::{Failures, VolumeHealth};
+use crate::redundancy::Failures;
 use crate::report::{AgentReport, Reports, VolumeReport};
+use crate::tests::{Checked, geometry};
 
 fn health(cluster: &Checked) -> ClusterHealth {
     health_with(cluster, &Reports::new())

@@ -1,12 +1,17 @@
-use weft_proto::id::VolumeId;
+use weft_placement::{DomainLevel, DriveClass};
+use weft_proto::id::{PoolId, VolumeId};
+use weft_proto::nqn::Nqn;
 
-use super::*;
-use crate::Reply;
-use crate::command::NewPool;
-use crate::map::{DomainLevel, DriveClass};
-use crate::secrets::{Holder, Kind, Secret, SecretChange, SecretCommand};
-use crate::services::Qos;
+use super::{HOSTS_PER_VOLUME_MAX, VOLUMES_PER_NODE_MAX};
+use crate::command::hosts::{Secret, SecretChange, SecretCommand};
+use crate::command::security::Role;
+use crate::command::services::{HoldCommand, ServiceCommand};
+use crate::command::{NewPool, NewVolume};
+use crate::map::hosts::{Holder, Kind};
+use crate::map::qos::{PartialQos, Qos};
+use crate::model::Operation;
 use crate::tests::{Checked, geometry, new_volume};
+use crate::{ClusterMap, Command, Refusal, Reply};
 
 fn operator(pool: u32) -> Role {
     Role::VolumeOperator([PoolId(pool)].into())

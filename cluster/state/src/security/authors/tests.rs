@@ -1,8 +1,13 @@
-use weft_proto::id::{NodeId, PoolId, SnapshotId};
+use weft_proto::id::{NodeId, PoolId, SnapshotId, VolumeId};
 
-use super::*;
-use crate::Level;
+use crate::command::security::Role;
+use crate::command::services::{HoldCommand, LabelCommand, NewSnapshot, ServiceCommand};
+use crate::labels::LABELS_MAX;
+use crate::map::Presentation;
+use crate::map::security::{Author, Authors, Setting};
+use crate::services::{HOLDS_MAX, SCHEDULES_MAX};
 use crate::tests::{Checked, new_volume};
+use crate::{ClusterState, Command, Level, Reply};
 
 const ADMINISTRATOR: Role = Role::Administrator;
 const VOLUME: VolumeId = VolumeId(1);

@@ -8,13 +8,15 @@ use std::collections::BTreeMap;
 
 use weft_proto::id::{SnapshotId, VolumeId};
 
+use super::group::Group;
 use super::points::check_point_id;
-use super::{Cycle, Finished, Group, Outcome, PointId, Replication};
+use crate::command::replication::{Finished, Outcome};
 use crate::labels::{self, LabelChanges};
 use crate::map::Volume;
+use crate::map::replication::{Cycle, PointId, Replication};
 use crate::model::backups::one_line;
-use crate::services::Purpose;
-use crate::services::conflict;
+use crate::model::purpose::Purpose;
+use crate::refusal::conflict;
 use crate::{ClusterState, Refusal, invalid};
 
 impl Volume {

@@ -5,10 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_message::{Message, message};
 use weft_proto::id::{NodeId, VolumeId};
 
-use super::{Plan, PointId, Replica, Replication};
 use crate::map::Volume;
+use crate::map::replication::{Plan, PointId, Replica, Replication};
+use crate::map::services::SnapshotState;
 use crate::model::Operation;
-use crate::services::{Snapshot, SnapshotState, conflict};
+use crate::model::record::Snapshot;
+use crate::refusal::conflict;
 use crate::{ClusterMap, Refusal};
 
 /// The grace after two intervals before a recovery point counts as missed. It covers a failover of the runner.
@@ -68,7 +70,7 @@ impl ClusterMap {
     }
 
     /// Returns the names of the peers that groups use.
-    pub(crate) fn used_peers(&self) -> BTreeSet<&String> {
+    pub fn used_peers(&self) -> BTreeSet<&String> {
         let records = self.replicated_volumes();
         records
             .filter_map(|(_, record)| record.plan.peer.as_ref())
@@ -92,7 +94,7 @@ impl Volume {
     }
 
     /// Returns the advice for a replica with blocks that cannot be read, or `None` for another volume.
-    pub(crate) fn repair_of_replica(&self) -> Option<Message> {
+    pub fn repair_of_replica(&self) -> Option<Message> {
         self.services.replica()?;
         let group = &self.services.replication.as_ref()?.group;
         Some(message!(

@@ -1,9 +1,9 @@
 //! The invariants of replication within one site.
 
 use crate::ClusterState;
-use crate::invariants::Violation;
 use crate::model::Operation;
 use crate::replay::OldFeature;
+use crate::state::Violation;
 
 /// Replication exists only from level 8 on, and only a replicated volume has points, each once. A replica is cut only after its
 /// writer has ended.

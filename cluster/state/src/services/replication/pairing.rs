@@ -6,13 +6,16 @@ use serde::{Deserialize, Serialize};
 use weft_message::{Message, message};
 use weft_proto::id::{ClusterId, VolumeId};
 
-use super::{Cycle, Finished, Group, Outcome, PointId, ReplicationCommand};
+use super::group::Group;
+use crate::command::replication::{Finished, Outcome, ReplicationCommand};
+use crate::command::security::Role;
 use crate::labels::IN_DOUBT;
 use crate::map::Volume;
+use crate::map::replication::{Cycle, PointId};
+use crate::map::security::Phase;
+use crate::model::purpose::Purpose;
+use crate::model::record::Services;
 use crate::model::{Damage, Harm, Operation};
-use crate::security::{Phase, Role};
-use crate::services::Purpose;
-use crate::services::Services;
 use crate::{ClusterMap, Feature, Level};
 
 /// What one site needs to know of the other site.

@@ -5,10 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_message::message;
 use weft_proto::id::{ClusterId, SnapshotId, VolumeId};
 
-use super::{Group, INTERVAL_SECONDS, POINT_GAP_SECONDS, Plan, PointId, Replication};
+use super::group::Group;
+use super::{INTERVAL_SECONDS, POINT_GAP_SECONDS};
+use crate::command::services::NewSnapshot;
 use crate::map::Volume;
+use crate::map::replication::{Plan, PointId, Replication};
+use crate::map::schedules::format_interval;
+use crate::map::services::Revert;
+use crate::model::purpose::Purpose;
+use crate::model::record::Snapshot;
 use crate::model::{Kind, Operation};
-use crate::services::{NewSnapshot, Purpose, Revert, Snapshot, conflict, format_interval};
+use crate::refusal::conflict;
 use crate::{ClusterMap, ClusterState, Feature, Refusal, Reply, invalid, names};
 
 /// The points that a second site can keep on a volume: the base and the target of a cycle.

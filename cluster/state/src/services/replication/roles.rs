@@ -5,12 +5,18 @@ use std::collections::BTreeSet;
 use weft_message::{Message, message};
 use weft_proto::id::VolumeId;
 
+use super::BYTES_PER_SECOND;
+use super::group::Group;
 use super::points::{check_interval, check_point_id};
-use super::{BYTES_PER_SECOND, Group, NewReplica, PlanChange, PointId, Replica, Replication};
+use crate::command::history::VolumeHealth;
+use crate::command::replication::{NewReplica, PlanChange};
 use crate::map::Volume;
+use crate::map::replication::{PointId, Replica, Replication};
 use crate::model::Operation;
-use crate::redundancy::{MissingDrives, VolumeHealth};
-use crate::services::{GROUP_VOLUMES_MAX, Snapshot, conflict};
+use crate::model::record::Snapshot;
+use crate::redundancy::MissingDrives;
+use crate::refusal::conflict;
+use crate::services::snapshots::GROUP_VOLUMES_MAX;
 use crate::{ClusterState, Feature, Refusal, Reply, invalid, names};
 
 /// The most peers that groups can name.

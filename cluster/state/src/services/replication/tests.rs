@@ -8,11 +8,17 @@ use std::collections::BTreeSet;
 
 use weft_proto::id::{NodeId, VolumeId};
 
-use self::sites::{A, B, Sites};
-use super::ReplicationCommand as C;
-use super::*;
-use crate::services::{HoldCommand, NewSnapshot, ServiceCommand};
-use crate::{Command, Level};
+use super::pairing::Step;
+use crate::command::replication::{Outcome, ReplicationCommand as C};
+use crate::command::services::{HoldCommand, NewSnapshot, ServiceCommand};
+use crate::health::assess;
+use crate::map::replication::PointId;
+use crate::map::salvage::Loss;
+use crate::map::services::Base;
+use crate::model::Kind;
+use crate::report::{AgentReport, Reports};
+use crate::{Command, Level, Reply};
+use sites::{A, B, BLOCKS, OneSite, Sites};
 
 /// Two sites, of which `B` has a complete point of `A`.
 fn replicated() -> Sites {
@@ -225,7 +231,7 @@ fn a_request_is_answered_neither_by_an_earlier_target_nor_by_a_failure_that_is_o
         .into(),
     );
     assert!(site.group().has_answered(1));
-    assert_eq!(sites.cycle(B), 2 * sites::BLOCKS);
+    assert_eq!(sites.cycle(B), 2 * BLOCKS);
     assert!(!sites.sites[B].group().has_answered(1));
 }
 
@@ -256,7 +262,7 @@ fn a_source_that_has_lost_the_common_point_is_copied_in_full_and_the_replica_sta
     sites.sites[A].delete_newest_point(1);
     sites.begin(B).unwrap();
     assert_eq!(sites.sites[B].group().recovery_point().unwrap().0, point);
-    assert_eq!(sites.cycle(B), sites::BLOCKS);
+    assert_eq!(sites.cycle(B), BLOCKS);
     assert_eq!(sites.sites[B].contents(), sites.sites[A].contents());
 }
 
@@ -318,10 +324,7 @@ fn a_second_site_keeps_at_most_two_points_and_can_do_nothing_else() {
         .points()
         .map(|(point, ..)| (volume, point))
         .collect();
-    assert_eq!(
-        site.cluster.accept(C::Retire { points }.into()),
-        crate::Reply::Unchanged
-    );
+    assert_eq!(site.cluster.accept(C::Retire { points }.into()), Reply::Unchanged);
 }
 
 #[test]
@@ -425,15 +428,15 @@ fn health_reports_a_missed_point_at_the_replica_and_an_old_point_at_the_primary(
     assert!(!sites.sites[A].findings(now + 3600).contains(&old));
     assert!(sites.sites[A].findings(now + 86_400).contains(&old));
     let site = &mut sites.sites[A];
-    let mut reports = crate::report::Reports::new();
+    let mut reports = Reports::new();
     for member in 0..2 {
         let volume = site.volume(member);
         let owner = volume.phase.owner().unwrap();
-        let empty = crate::report::AgentReport::new(owner.incarnation);
+        let empty = AgentReport::new(owner.incarnation);
         let report = reports.entry(owner.node).or_insert(empty);
         report.volumes.entry(volume.id).or_default().point_bytes = Some(3 << 30);
     }
-    let health = crate::health::assess(&site.cluster.state, &reports, &Default::default(), now + 86_400);
+    let health = assess(&site.cluster.state, &reports, &Default::default(), now + 86_400);
     let finding = health.checks.iter().find(|check| check.code == old).unwrap();
     assert!(format!("{finding:?}").contains("keeps at least 6"), "{finding:?}");
     site.cluster.accept(
@@ -446,9 +449,9 @@ fn health_reports_a_missed_point_at_the_replica_and_an_old_point_at_the_primary(
     assert!(!site.findings(now + 86_400).contains(&old) && site.volume(0).services.snapshots.is_empty());
 }
 
-fn lose_blocks(site: &mut sites::OneSite, lost_bytes: u64) {
+fn lose_blocks(site: &mut OneSite, lost_bytes: u64) {
     let volume = site.cluster.state.map.volumes.get_mut(&site.ids[0]).unwrap();
-    volume.salvage.loss = Some(crate::salvage::Loss {
+    volume.salvage.loss = Some(Loss {
         lost_bytes,
         ..Default::default()
     });
@@ -496,10 +499,10 @@ fn a_site_with_lost_blocks_says_so_and_follows_by_a_full_copy() {
         damage.contains("replica v0") && damage.contains("sync g --full"),
         "{damage}"
     );
-    assert_eq!(sites.cycle(B), sites::BLOCKS);
+    assert_eq!(sites.cycle(B), BLOCKS);
     // The owner reports the repair after the cycle's end, at which the damaged point was retired at the source.
     lose_blocks(&mut sites.sites[B], 0);
-    assert_eq!(sites.cycle(B), sites::BLOCKS);
+    assert_eq!(sites.cycle(B), BLOCKS);
     assert_eq!(sites.cycle(B), 0);
 }
 
@@ -508,7 +511,7 @@ fn a_primary_that_leaves_the_trash_under_another_name_is_renamed() {
     let mut sites = replicated();
     let site = &mut sites.sites[A];
     let primary = site.volume(0).clone();
-    assert_eq!(primary.kind(), crate::model::Kind::Primary);
+    assert_eq!(primary.kind(), Kind::Primary);
     let warning = primary.after_rename("new").unwrap();
     site.cluster.accept(
         ServiceCommand::Trash {
@@ -527,7 +530,7 @@ fn a_replica_has_the_damage_of_the_store_that_it_shares() {
     let mut sites = replicated();
     let site = &mut sites.sites[B];
     let (_, snapshot, found) = site.volume(1).services.points().next().unwrap();
-    let hold = crate::services::Base {
+    let hold = Base {
         volume: site.ids[1],
         snapshot,
         uuid: found.uuid,
@@ -629,7 +632,8 @@ fn a_site_learns_that_the_other_has_taken_over_without_asking() {
 
 #[test]
 fn a_promoted_volume_misses_the_backups_of_its_source() {
-    use crate::services::{BackupCommand, BackupSchedule, BackupScope, Retention};
+    use crate::command::services::{BackupCommand, BackupScope};
+    use crate::map::schedules::{BackupSchedule, Retention};
     let mut sites = replicated();
     let stopped =
         |sites: &Sites, site: usize| sites.sites[site].map().volumes_whose_backups_stopped().count();

@@ -1,8 +1,16 @@
 //! Labels, and the schedules that select by them.
 
-use super::*;
+use weft_proto::id::VolumeId;
+
+use super::serving;
+use crate::command::recovery::Catalog;
+use crate::command::security::Role;
+use crate::command::services::{BackupCommand, BackupScope, LabelCommand, ServiceCommand as C};
 use crate::labels::{LABELS_MAX, Selector};
-use crate::recovery::Catalog;
+use crate::map::schedules::{BackupSchedule, Retention};
+use crate::services::selections::SELECTED_SCHEDULES_MAX;
+use crate::tests::{Checked, new_volume};
+use crate::{Command, Reply};
 
 fn labelled() -> (Checked, VolumeId, VolumeId) {
     let (mut cluster, a, b) = serving();

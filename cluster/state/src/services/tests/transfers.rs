@@ -1,10 +1,18 @@
 //! Holds, unfinished volumes and schedules of backups, under a leader.
 
-use weft_proto::id::NodeId;
+use weft_proto::id::{NodeId, PoolId, SnapshotId, VolumeId};
 
-use super::*;
+use super::{FIRST, create, host, serving};
+use crate::command::security::Role;
+use crate::command::services::{
+    BackupCommand, BackupOutcome, BackupScope, FillCommand, HoldCommand, ServiceCommand as C,
+};
+use crate::map::schedules::{BackupSchedule, Retention};
+use crate::map::services::Lease;
 use crate::report::AgentReport;
 use crate::tests::led::{Led, NO_FAULT};
+use crate::tests::new_volume;
+use crate::{Command, Reply};
 
 fn led() -> (Led, VolumeId) {
     let (cluster, volume, _) = serving();

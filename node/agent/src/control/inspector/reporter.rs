@@ -8,11 +8,11 @@ use tokio::time::{self, sleep, sleep_until};
 use weft_client::view;
 use weft_common::data_thread::DataThreadStopped;
 use weft_common::supervisor;
+use weft_health::voters::SYNC_MAX;
+use weft_leader::HEARTBEAT;
 use weft_metadata::client::MetadataClient;
 use weft_rdma::Verbs;
 use weft_state::healing::SILENCE;
-use weft_state::health::voters::SYNC_MAX;
-use weft_state::leader::HEARTBEAT;
 use weft_state::report::{AgentStatus, PendingSync, REPORT_INTERVAL};
 use weft_state::{ClusterMap, Level};
 

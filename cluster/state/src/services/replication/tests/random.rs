@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::sites::{A, B, BLOCKS, Image, OneSite, Run, Sites};
-use crate::services::replication::PointId;
+use crate::map::replication::PointId;
 use crate::tests::random::Seeded;
 
 pub(super) struct History {

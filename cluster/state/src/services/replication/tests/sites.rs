@@ -5,13 +5,19 @@ use std::collections::BTreeMap;
 use weft_proto::id::{ClusterId, Epoch, SnapshotId, VolumeId};
 
 use crate::command::NewVolume;
+use crate::command::recovery::Doubt;
+use crate::command::replication::{NewReplica, PlanChange, ReplicationCommand as C};
+use crate::command::services::ServiceCommand;
+use crate::health::assess;
 use crate::labels::IN_DOUBT;
 use crate::map::Volume;
-use crate::model::{Doubt, Operation};
-use crate::services::replication::{
-    Group, NewReplica, Pairing, PlanChange, PointId, ReplicationCommand as C, Step,
-};
-use crate::services::{ServiceCommand, Services, SnapshotState};
+use crate::map::replication::PointId;
+use crate::map::services::SnapshotState;
+use crate::model::Operation;
+use crate::model::purpose::Purpose;
+use crate::model::record::Services;
+use crate::services::replication::group::Group;
+use crate::services::replication::pairing::{Pairing, Step};
 use crate::tests::{Checked, geometry, new_volume};
 use crate::{ClusterMap, Command, Reply};
 
@@ -65,7 +71,7 @@ impl OneSite {
         let kept = |member: usize| {
             let snapshots = self.volume(member).services.snapshots.iter();
             snapshots
-                .filter(|(_, snapshot)| matches!(snapshot.purpose(), crate::services::Purpose::Diverged(_)))
+                .filter(|(_, snapshot)| matches!(snapshot.purpose(), Purpose::Diverged(_)))
                 .map(move |(id, _)| self.owners[member].snapshots[id])
         };
         (0..2).flat_map(kept).collect()
@@ -86,8 +92,7 @@ impl OneSite {
     }
 
     pub(super) fn findings(&self, now: u64) -> Vec<String> {
-        let health =
-            crate::health::assess(&self.cluster.state, &Default::default(), &Default::default(), now);
+        let health = assess(&self.cluster.state, &Default::default(), &Default::default(), now);
         health.checks.into_iter().map(|check| check.code).collect()
     }
 

@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 
 use super::random::{History, seeds};
 use super::sites::{A, B, OneSite, Sites};
-use super::{C, failure, replicated};
+use super::{failure, replicated};
 use crate::Command;
-use crate::model::{Doubt, Operation};
+use crate::command::recovery::Doubt;
+use crate::command::replication::ReplicationCommand as C;
+use crate::model::Operation;
+use crate::services::replication::pairing::Step;
 use crate::tests::random::Seeded;
 
 /// Runs the commands that `message` names at `site`.
@@ -161,7 +164,7 @@ fn a_source_that_has_gone_back_unnoticed_is_not_followed() {
     sites.sites[A].set_back(0, 999, Doubt::Recovery);
     sites.sites[A].set_back(1, 999, Doubt::Recovery);
     (0..2).for_each(|member| sites.sites[A].accept_contents(member));
-    assert_eq!(sites.next_step(B), super::Step::Take);
+    assert_eq!(sites.next_step(B), Step::Take);
 }
 
 #[test]

@@ -1,0 +1,257 @@
+//! How many servers and drives may fail, with a volume's data intact and with the volume still served.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use weft_message::{Message, message};
+use weft_placement::{Domain, DomainLevel};
+use weft_proto::band::Geometry;
+use weft_proto::id::{DriveId, PoolId};
+use weft_state::ClusterMap;
+use weft_state::map::{Drive, NodeState, Pool, Presentation, Volume};
+use weft_state::redundancy::Failures;
+use weft_state::report::Reports;
+
+use super::check::{Code, Severity};
+use super::findings::Findings;
+use super::nodes::missing_tiebreaker;
+use super::outage::nodes_down;
+
+/// The further failures that a volume tolerates, whichever servers or drives they hit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Tolerance {
+    /// The remaining drives still hold all data.
+    pub intact: Failures,
+    /// Hosts also go on reading and writing.
+    pub served: Failures,
+}
+
+impl Tolerance {
+    /// Returns the failures that both tolerate.
+    pub(super) fn least(self, other: Self) -> Self {
+        Self {
+            intact: self.intact.least(other.intact),
+            served: self.served.least(other.served),
+        }
+    }
+}
+
+impl std::fmt::Display for Tolerance {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if self.intact == self.served {
+            return write!(f, "{}, with the data intact and served", self.intact);
+        }
+        write!(
+            f,
+            "{} with the data intact; {} with it served",
+            self.intact, self.served
+        )
+    }
+}
+
+/// What the cluster adds to the redundancy of each volume's stored bands.
+pub(crate) struct Margins<'a> {
+    map: &'a ClusterMap,
+    /// Voters that may fail before the cluster has no leader, and so no failover.
+    voters: usize,
+    /// Nodes that could own a volume.
+    owners: usize,
+    /// Drives that take no writes.
+    refusing: BTreeSet<DriveId>,
+    new_bands: BTreeMap<(PoolId, Geometry), Tolerance>,
+}
+
+impl<'a> Margins<'a> {
+    pub(super) fn new(map: &'a ClusterMap, reports: &Reports, voters: usize) -> Self {
+        let refusing = reports.values().flat_map(|report| &report.drives.refusing);
+        Self {
+            map,
+            voters,
+            owners: map
+                .nodes
+                .values()
+                .filter(|node| node.state == NodeState::Up && !node.witness)
+                .count(),
+            refusing: refusing.copied().collect(),
+            new_bands: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the tolerance of `volume`, whose stored bands survive `stored`.
+    pub(super) fn tolerance(&mut self, volume: &Volume, stored: Failures) -> Option<Tolerance> {
+        let map = self.map;
+        map.pools.get(&volume.pool)?;
+        let mut tolerance = Tolerance {
+            intact: stored,
+            served: stored,
+        };
+        for (pool, geometry) in map.present_and_next_tiers(volume) {
+            let known = self.new_bands.entry((pool.id, geometry));
+            tolerance =
+                tolerance.least(*known.or_insert_with(|| of_new_bands(map, pool, geometry, &self.refusing)));
+        }
+        let paths = match &volume.presentation {
+            Presentation::All => self.owners,
+            Presentation::Nodes(nodes) => {
+                let nodes = nodes.iter().filter_map(|node| map.nodes.get(node));
+                nodes
+                    .filter(|node| node.state == NodeState::Up && !node.witness)
+                    .count()
+            }
+        };
+        let servers = self.voters.min(paths.saturating_sub(1));
+        tolerance.served.servers = servers.min(tolerance.served.servers.into()) as u8;
+        Some(tolerance)
+    }
+
+    /// Explains why a `volume` with all its shards would not survive the failure of one server, if that is so.
+    pub(super) fn check(&self, volume: &Volume, tolerance: Tolerance, found: &mut Findings) {
+        let map = self.map;
+        let name = &volume.name;
+        // A drive that refuses writes has a check of its own.
+        if tolerance.intact.drives == 0 || tolerance.served.servers > 0 || !self.refusing.is_empty() {
+            return;
+        }
+        let margin = |(pool, geometry): &(&Pool, Geometry)| {
+            let known = self.new_bands.get(&(pool.id, *geometry));
+            known.map(|tolerance| (tolerance.intact.servers.min(1), tolerance.served.servers))
+        };
+        let Some((pool, geometry)) = map.tiers(volume).min_by_key(margin) else {
+            return;
+        };
+        let narrow = if pool.id == volume.pool {
+            message!("`weft volume set {name} --ec`")
+        } else {
+            message!("`weft pool set {} --ec`", pool.name)
+        };
+        let servers = map.servers_up_to_three(pool);
+        if tolerance.intact.servers == 0 {
+            let (severity, action) = if servers == 1 {
+                (
+                    Severity::Note,
+                    message!("keep backups, or join more servers; the data then spreads by itself"),
+                )
+            } else {
+                let action = message!(
+                    "bring back or join servers until {} have drives, or choose a narrower erasure code with \
+                     {narrow}",
+                    geometry.n().div_ceil(geometry.m.max(1))
+                );
+                (Severity::Warning, action)
+            };
+            let detail = format!("{geometry} survives {}", tolerance.intact);
+            found.add(Code::NoServerToSpare, severity, name, &detail, &action);
+            return;
+        }
+        let (detail, action) = if self.voters == 0 {
+            let has_one_voter = map
+                .cluster
+                .as_ref()
+                .is_some_and(|cluster| cluster.settings.voters == 1);
+            let first = if has_one_voter {
+                message!("run `weft cluster set --voters 3`, and ")
+            } else {
+                message!("")
+            };
+            (
+                "the cluster would have no leader",
+                message!("{first}keep three voters running; a voter may be a witness (`weft node witness`)"),
+            )
+        } else if servers == 2 {
+            (
+                "the other server could not take writes",
+                message!(
+                    "give each server {} drives, and run `weft upgrade finish` if it is pending",
+                    geometry.m + 1
+                ),
+            )
+        } else {
+            ("too few servers would be left", way_to_failover(pool, geometry))
+        };
+        let finding = found.add(Code::NoFailover, Severity::Note, name, detail, &action);
+        finding.because(missing_tiebreaker(map).chain(nodes_down(map).take(1)));
+    }
+}
+
+/// Says how `pool` can take writes while one of its three or more servers is down.
+fn way_to_failover(pool: &Pool, geometry: Geometry) -> Message {
+    let name = &pool.name;
+    let join = message!("bring back or join a server with drives of pool {name}");
+    if geometry.m < 2 {
+        join
+    } else if pool.shards_per_domain < 2 {
+        message!(
+            "{join}, or give each server 2 such drives and run `weft pool set {name} --shards-per-domain 2`"
+        )
+    } else {
+        message!("{join}, or give each server 2 such drives")
+    }
+}
+
+/// Returns what the next band of a volume will survive, and the failures after which one can still be granted. Without
+/// such a band an owner has no lease, so it cannot even read.
+fn of_new_bands(
+    map: &ClusterMap,
+    pool: &Pool,
+    geometry: Geometry,
+    refusing: &BTreeSet<DriveId>,
+) -> Tolerance {
+    let rule = map.rule(pool);
+    let m = geometry.m;
+    let granted = rule.grant_limit(geometry);
+    let servers = match granted.level {
+        DomainLevel::Drive => 0,
+        DomainLevel::Node | DomainLevel::Rack => m / granted.shards,
+    };
+    let intact = Failures { servers, drives: m };
+
+    let limit = rule.outage_limit(geometry);
+    let cap = if limit.level == DomainLevel::Drive {
+        usize::MAX
+    } else {
+        limit.shards.into()
+    };
+    let mut domains: BTreeMap<Domain, BTreeMap<_, usize>> = BTreeMap::new();
+    let takes_writes = |drive: &&Drive| map.in_service(drive) && !refusing.contains(&drive.id);
+    for drive in map.installed_drives(pool).filter(takes_writes) {
+        let servers = domains
+            .entry(map.domain(drive, pool.limited_level()))
+            .or_default();
+        *servers.entry(map.home(drive)).or_default() += 1;
+    }
+    let by_server = domains
+        .values()
+        .map(|servers| Vec::from_iter(servers.values().copied()));
+    let by_drive = domains.values().map(|servers| vec![1; servers.values().sum()]);
+    let writable = Failures {
+        servers: failures_leaving_a_band(by_server, cap, m),
+        drives: failures_leaving_a_band(by_drive, cap, m),
+    };
+    Tolerance {
+        intact,
+        served: intact.least(writable),
+    }
+}
+
+/// Returns how many units may fail, up to `m`, so that 1 + m columns are left with at most `cap` in each domain. Each of
+/// the `domains` lists the drives of its units.
+fn failures_leaving_a_band(domains: impl Iterator<Item = Vec<usize>>, cap: usize, m: u8) -> u8 {
+    // The fewest columns that the domains so far have left, by the number of failures.
+    let mut fewest = vec![0; usize::from(m) + 1];
+    for mut units in domains {
+        units.sort_unstable();
+        let left_after = |failed: usize| units.iter().rev().skip(failed).sum::<usize>().min(cap);
+        let worst_split = |total: usize| {
+            (0..=total)
+                .map(|here| fewest[total - here] + left_after(here))
+                .min()
+        };
+        fewest = (0..fewest.len()).filter_map(worst_split).collect();
+    }
+    fewest
+        .iter()
+        .skip(1)
+        .take_while(|columns| **columns > m.into())
+        .count() as u8
+}

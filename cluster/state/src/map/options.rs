@@ -1,0 +1,50 @@
+//! The stored form of a volume's newer [settings](crate::settings).
+
+use serde::{Deserialize, Serialize};
+
+use crate::level::{Feature, Level};
+use crate::replay::OldFeature;
+
+/// How commands, the map, roots and backups store the settings that have no field there. `None` leaves a setting as it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoredOptions {
+    /// [`VolumeOptions::no_flatten`]. Level 8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub no_flatten: Option<bool>,
+    /// [`VolumeOptions::guarantee`]. Level 9.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub guarantee: Option<bool>,
+}
+
+impl StoredOptions {
+    /// Returns the level that a cluster needs to store these settings.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        let Self {
+            no_flatten,
+            guarantee,
+        } = self;
+        let levels = [
+            no_flatten.map(|_| OldFeature::Protection.level()),
+            guarantee.map(|_| Feature::Guarantees.level()),
+        ];
+        levels.into_iter().flatten().max().unwrap_or_default()
+    }
+
+    /// Overrides the settings that are set in `chosen`.
+    pub fn overlay(&mut self, chosen: &Self) {
+        let Self {
+            no_flatten,
+            guarantee,
+        } = *chosen;
+        self.no_flatten = no_flatten.or(self.no_flatten);
+        self.guarantee = guarantee.or(self.guarantee);
+    }
+
+    /// Whether no setting is set.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
