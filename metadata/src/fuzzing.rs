@@ -223,7 +223,7 @@ fn commands() -> Vec<Command> {
                 stripe: StripeNumber(1),
             },
             freed: Vec::new(),
-            unsettled: Vec::new(),
+            in_doubt: Vec::new(),
             usage: None,
             coverage: Default::default(),
         },
@@ -256,7 +256,7 @@ fn commands() -> Vec<Command> {
                     offset_mib: 2,
                 },
             },
-            settled: false,
+            drained: false,
         });
     }
     commands.push(Command::ReturnReplacement {
@@ -273,7 +273,7 @@ fn commands() -> Vec<Command> {
                 offset_mib: 4,
             },
         },
-        settled: true,
+        drained: true,
     });
     commands
 }

@@ -56,7 +56,7 @@ pub(crate) fn command(result: &'static str) {
 pub(crate) fn pool(name: &str, space: &PoolSpace) {
     let available = space.available_mib(BandPurpose::User) * MIB;
     metrics::gauge!(POOL_AVAILABLE, "pool" => name.to_owned()).set(available as f64);
-    metrics::gauge!(POOL_CAPACITY, "pool" => name.to_owned()).set((space.reach_mib * MIB) as f64);
+    metrics::gauge!(POOL_CAPACITY, "pool" => name.to_owned()).set((space.allocatable_mib * MIB) as f64);
 }
 
 pub(crate) fn snapshot(origin: &'static str) {

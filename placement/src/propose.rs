@@ -268,7 +268,7 @@ fn domain_key(domain: &Domain) -> u64 {
     match domain {
         Domain::Drive(drive) => u64::from(drive.0),
         Domain::Home(Home::Node(node)) => 1 << 32 | u64::from(node.0),
-        Domain::Home(Home::Box(name)) => of_name(name, 1),
+        Domain::Home(Home::External(name)) => of_name(name, 1),
         Domain::Rack(name) => of_name(name, 2),
     }
 }

@@ -12,7 +12,8 @@ pub enum Home {
     /// An agent's server.
     Node(NodeId),
     /// An external target, by name. At the node level, each external target is a failure domain of its own.
-    Box(String),
+    #[serde(rename = "Box")]
+    External(String),
 }
 
 /// The level at which the chunks of a band must not share a failure domain.

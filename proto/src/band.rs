@@ -327,7 +327,8 @@ pub struct RootUpdate {
     pub freed: Vec<BandId>,
     /// Chunks of the freed bands that are in doubt: a write of unknown outcome may still reach them. They stay in quarantine
     /// until the owner's incarnation is fenced on their drives, or has proved that its writes have ended.
-    pub unsettled: Vec<ChunkAddress>,
+    #[serde(rename = "unsettled")]
+    pub in_doubt: Vec<ChunkAddress>,
     /// The space that the volume needs, if the owner knows it. Level 7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usage: Option<crate::space::SpaceUsage>,

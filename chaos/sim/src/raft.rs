@@ -365,7 +365,7 @@ impl Cluster {
                 if leader.deciding {
                     continue;
                 }
-                leader.core.set_answering(self.responsive(agent.node));
+                leader.core.set_responsive(self.responsive(agent.node));
                 let map = Arc::clone(&self.raft.map.borrow());
                 let changed = decided_on
                     .replace(Arc::clone(&map))

@@ -172,7 +172,7 @@ impl Run {
                 .replicas()
                 .any(|replica| replica.cycle.is_some_and(|cycle| cycle.writer != 0));
             was_copying |= has_writer;
-            Ok(group.has_answered(request)
+            Ok(group.has_completed(request)
                 || match step {
                     Step::Taken => self.sites.newest_point(self.sites.primary)? != former,
                     Step::Begun => has_writer,

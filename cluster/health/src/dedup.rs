@@ -111,7 +111,7 @@ pub(crate) fn assess_all(
             );
             found.add(Code::DedupStalled, Severity::Note, &pool.name, detail, action);
         }
-        let is_short = pool.tight || pool.pressure.admission != Admission::Open;
+        let is_short = pool.is_low_on_space || pool.pressure.admission != Admission::Open;
         if stores.is_empty() && is_short && state.volumes_of(pool).any(|volume| state.map.may_share(volume)) {
             let action = message!("add drives (`weft drive add`), or delete or trim data");
             found.add(

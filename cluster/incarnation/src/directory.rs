@@ -348,7 +348,7 @@ impl Directory for RaftDirectory {
             volume,
             epoch,
             replacement,
-            settled: drained,
+            drained,
         });
         async move {
             match reply.await {
@@ -374,7 +374,7 @@ impl Directory for RaftDirectory {
             volume,
             epoch,
             replacement,
-            settled: drained,
+            drained,
         });
         async move { reply.await.map(drop) }.boxed_local()
     }

@@ -299,7 +299,7 @@ impl Ownership {
             .values()
             .filter(|drive| drive.registrations.contains_key(&incarnation))
             .count();
-        let is_busy = has_work || map.pools.values().any(|pool| pool.tight);
+        let is_busy = has_work || map.pools.values().any(|pool| pool.is_low_on_space);
         let interval = if is_busy { LOAD_BUSY } else { LOAD_IDLE };
         let interval = interval * (map.drives.len() / LOAD_DRIVES).max(1) as u32;
         let is_due = last.is_none_or(|(at, drives)| {

@@ -445,25 +445,25 @@ impl Ownership {
     async fn delete(&self, volume: VolumeId, owner: Owner, engine: &Engine) {
         let _step = self.parts.observer.begins(Step::Delete);
         self.stopped(volume, owner);
-        let unsettled = engine.abort_and_drain(DRAIN).await;
-        self.finish_delete(volume, owner, unsettled).await;
+        let in_doubt = engine.abort_and_drain(DRAIN).await;
+        self.finish_delete(volume, owner, in_doubt).await;
     }
 
     /// Deletes a volume that is not served: of what is being opened, something may have been sent; of nothing, nothing
     /// was.
     async fn delete_unopened(&self, volume: VolumeId, owner: Owner, opening: Option<Opening>) {
         let _step = self.parts.observer.begins(Step::Delete);
-        let unsettled = match &opening {
+        let in_doubt = match &opening {
             Some(opening) => opening.abort_and_drain(DRAIN).await,
             None => Vec::new(),
         };
-        self.finish_delete(volume, owner, unsettled).await;
+        self.finish_delete(volume, owner, in_doubt).await;
     }
 
     /// Says that a volume is gone but for the chunks that a write of this incarnation may still reach.
-    async fn finish_delete(&self, volume: VolumeId, owner: Owner, unsettled: Vec<ChunkAddress>) {
-        if !unsettled.is_empty() {
-            let chunks = unsettled.len();
+    async fn finish_delete(&self, volume: VolumeId, owner: Owner, in_doubt: Vec<ChunkAddress>) {
+        if !in_doubt.is_empty() {
+            let chunks = in_doubt.len();
             tracing::warn!(
                 %volume, chunks,
                 "volume deleted with writes in flight; their chunks stay in quarantine until this \
@@ -473,7 +473,7 @@ impl Ownership {
         let finish = Command::FinishDelete {
             volume,
             epoch: owner.epoch,
-            unsettled: Some(unsettled),
+            in_doubt: Some(in_doubt),
         };
         if let Err(refusal) = self.propose(finish).await {
             tracing::warn!(%volume, %refusal, "the metadata service refused to finish deleting the volume");

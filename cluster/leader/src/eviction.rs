@@ -135,7 +135,7 @@ impl Evictions {
                     plan_takeovers(&mut successors, state, reports, incarnation, returning)
             {
                 self.evicted_at.insert(node, now);
-                // One node at a time: its drives are away until its agent is back.
+                // One node at a time: its drives are offline until its agent is back.
                 commands = takeovers;
                 break;
             }

@@ -21,7 +21,7 @@ pub(crate) struct Heard {
     /// The time of the last probe, if there was one since the last heartbeat.
     probed_at: Option<Duration>,
     /// The time of the first probe since the last heartbeat and the last accepted connection.
-    unanswered_since: Option<Duration>,
+    no_reply_since: Option<Duration>,
     /// The node that was probed.
     pub(super) node: Option<NodeId>,
     /// The session broke, so the incarnation must be probed.
@@ -37,7 +37,7 @@ impl Heard {
             since,
             at: None,
             probed_at: None,
-            unanswered_since: None,
+            no_reply_since: None,
             node: None,
             is_broken: false,
             is_refused: false,
@@ -57,7 +57,7 @@ impl Heard {
     pub(super) fn start_again(&mut self, now: Duration) {
         self.since = now;
         self.at = self.at.map(|_| now);
-        self.unanswered_since = None;
+        self.no_reply_since = None;
     }
 
     pub(super) fn break_session(&mut self) {
@@ -72,7 +72,7 @@ impl Heard {
 
     pub(super) fn set_accepted(&mut self) {
         self.is_accepted = self.was_probed();
-        self.unanswered_since = None;
+        self.no_reply_since = None;
     }
 
     pub(super) fn is_refused(&self) -> bool {
@@ -104,7 +104,7 @@ impl Heard {
         if is_due {
             self.node = Some(node);
             self.probed_at = Some(now);
-            self.unanswered_since.get_or_insert(now);
+            self.no_reply_since.get_or_insert(now);
         }
         is_due
     }
@@ -127,12 +127,12 @@ impl Heard {
         self.probed_at.map_or(first, |at| first.max(at + HEARTBEAT))
     }
 
-    /// The node timeout holds once the kernel has left probes unanswered, and otherwise the stall timeout. So a power loss
+    /// The node timeout holds once the kernel has left probes without a reply, and otherwise the stall timeout. So a power loss
     /// during a stall is noticed too.
     fn silence_ends(&self, policy: &Policy) -> Duration {
         let node_ends = self.last() + policy.node_timeout();
         let stall_ends = self.last() + policy.stall_timeout();
-        match self.unanswered_since {
+        match self.no_reply_since {
             Some(since) if self.is_accepted || since <= node_ends => {
                 (since + policy.node_timeout() / 2 - PROBE_SLACK).clamp(node_ends, stall_ends)
             }

@@ -107,8 +107,8 @@ impl LeaderCore {
     }
 
     /// Sets the other nodes whose Raft members have just replied to this leader.
-    pub fn set_answering(&mut self, nodes: BTreeSet<NodeId>) {
-        self.doubts.answering = nodes;
+    pub fn set_responsive(&mut self, nodes: BTreeSet<NodeId>) {
+        self.doubts.responsive = nodes;
     }
 
     /// Records that the session of `incarnation` broke.
@@ -136,7 +136,7 @@ impl LeaderCore {
         // An agent whose Raft member replies is not stalled: its heartbeats are being lost in the network.
         if heard
             .node
-            .is_some_and(|node| !self.doubts.answering.contains(&node))
+            .is_some_and(|node| !self.doubts.responsive.contains(&node))
         {
             heard.set_accepted();
         }
@@ -334,7 +334,7 @@ impl LeaderCore {
                 commands.push(Command::FinishDelete {
                     volume: volume.id,
                     epoch: volume.epoch,
-                    unsettled: None,
+                    in_doubt: None,
                 });
             }
         }

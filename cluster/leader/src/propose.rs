@@ -1,7 +1,7 @@
-//! From a request for bands to the command that grants them: placement's view of the state, and its answer.
+//! From a request for bands to the command that grants them: placement's view of the state, and its result.
 //!
 //! Pure. The leader proposes from the state it has applied; [`ClusterState::apply`] checks the proposal again when it
-//! is committed, and answers [`Refusal::ProposalConflict`] where the state has moved on in the meantime.
+//! is committed, and returns [`Refusal::ProposalConflict`] where the state has moved on in the meantime.
 
 mod replacement;
 
@@ -30,8 +30,11 @@ pub fn propose_bands(state: &ClusterState, request: &BandRequest) -> Result<Comm
         epoch: request.epoch,
         current: volume.epoch,
     })?;
-    if state.answered(request.volume, request.request).is_some() {
-        // Granted before, and perhaps the last space: the answer is on record, and nothing is placed anew.
+    if state
+        .bands_granted_before(request.volume, request.request)
+        .is_some()
+    {
+        // Granted before, and perhaps the last space: the grant is committed, and nothing is placed anew.
         return Ok(grant(request, Vec::new()));
     }
     let budget = state.budget(volume, pool, request.purpose);

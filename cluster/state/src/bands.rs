@@ -17,7 +17,7 @@ use crate::replay::OldFeature;
 use crate::rule::Limit;
 use crate::{ClusterState, Refusal, Reply, invalid};
 
-/// Which of a volume's bands an answer lists, in the order of their numbers: large volumes have hundreds of thousands,
+/// Which of a volume's bands a reply lists, in the order of their numbers: large volumes have hundreds of thousands,
 /// more than one message can hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BandPage {
@@ -86,7 +86,7 @@ impl ClusterState {
         proposals: &[BandProposal],
     ) -> Result<Reply, Refusal> {
         let owner = self.owner_at(id, epoch)?;
-        if let Some(bands) = self.answered(id, request) {
+        if let Some(bands) = self.bands_granted_before(id, request) {
             return Ok(Reply::Bands(bands));
         }
         let constants = self.map.constants;
@@ -161,25 +161,25 @@ impl ClusterState {
                 BandRecord {
                     band: band.clone(),
                     writer: owner.incarnation,
-                    settled: false,
-                    unsettled: BTreeSet::new(),
+                    drained: false,
+                    in_doubt: BTreeSet::new(),
                     replaced: BTreeMap::new(),
                     aborted: Vec::new(),
                 },
             );
         }
-        while layout.answered.len() as u64 >= constants.grants_remembered {
-            layout.answered.remove(0);
+        while layout.recent_grants.len() as u64 >= constants.grants_remembered {
+            layout.recent_grants.remove(0);
         }
         let ids = granted.iter().map(|band| band.id).collect();
-        layout.answered.push((request, ids));
+        layout.recent_grants.push((request, ids));
         Ok(Reply::Bands(granted))
     }
 
-    /// The bands that answered this request before, as they are now.
-    pub fn answered(&self, id: VolumeId, request: u64) -> Option<Vec<Band>> {
+    /// The bands that this request was granted before, as they are now.
+    pub fn bands_granted_before(&self, id: VolumeId, request: u64) -> Option<Vec<Band>> {
         let layout = self.layouts.get(&id)?;
-        let (_, bands) = layout.answered.iter().find(|(known, _)| *known == request)?;
+        let (_, bands) = layout.recent_grants.iter().find(|(known, _)| *known == request)?;
         Some(
             bands
                 .iter()
@@ -271,7 +271,7 @@ impl ClusterState {
                 Some(_) if root == Some(*band) => return Err(Refusal::NoSuchBand(*band)),
                 Some(record) if record.band.epoch == epoch => present.push(*band),
                 Some(_) => return Err(Refusal::NoSuchBand(*band)),
-                // Returned before: the answer was lost.
+                // Returned before: the reply was lost.
                 None => {}
             }
         }
@@ -281,7 +281,7 @@ impl ClusterState {
         layout.is_relocating = false;
         for band in &present {
             if let Some(record) = layout.bands.get_mut(band) {
-                record.settled = true;
+                record.drained = true;
             }
         }
         for band in present {
@@ -332,9 +332,9 @@ impl ClusterState {
             // it lists. Of earlier epochs it knows nothing, even where it was the owner then: what was under way at
             // their end waits for the fencing of whoever wrote it, and so does what others wrote.
             if let Some(record) = self.layout_mut(id).bands.get_mut(band) {
-                record.settled |= record.writer == owner.incarnation && record.band.epoch == update.epoch;
+                record.drained |= record.writer == owner.incarnation && record.band.epoch == update.epoch;
             }
-            self.free_band(id, *band, &update.unsettled);
+            self.free_band(id, *band, &update.in_doubt);
         }
         let usage = update.usage.filter(|_| self.map.has(OldFeature::SpaceAccounting));
         let shared_before = self.shared_bytes(id);
@@ -348,7 +348,7 @@ impl ClusterState {
         Ok(Reply::Root { version })
     }
 
-    /// The answer to a root that is already the current one.
+    /// The reply to a root that is already the current one.
     pub(super) fn repeated_root(&self, update: &RootUpdate) -> Option<Reply> {
         let layout = self.layouts.get(&update.volume)?;
         let version = update.expected_version.checked_add(1)?;
@@ -358,7 +358,7 @@ impl ClusterState {
 
     /// Takes a band out of the directory; its chunks are free, or in quarantine where a write of its writer may
     /// still be under way.
-    pub(super) fn free_band(&mut self, id: VolumeId, band: BandId, unsettled: &[ChunkAddress]) {
+    pub(super) fn free_band(&mut self, id: VolumeId, band: BandId, in_doubt: &[ChunkAddress]) {
         let Some(record) = self.layout_mut(id).bands.remove(&band) else {
             return;
         };
@@ -369,7 +369,7 @@ impl ClusterState {
         self.give_up_replacements(id, |replacement| replacement.band == band);
         let size = record.band.chunk_size;
         for (column, chunk) in (0u8..).zip(&record.band.columns) {
-            if record.unsettled_writer(column).is_none() && !unsettled.contains(chunk) {
+            if record.writer_in_doubt(column).is_none() && !in_doubt.contains(chunk) {
                 self.release(*chunk, size);
             } else {
                 self.quarantine(*chunk, size, record.writer_of(column));

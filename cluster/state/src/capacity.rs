@@ -260,7 +260,7 @@ impl ClusterState {
                     .volumes_of(pool)
                     .filter_map(|volume| owner_report(volume, reports));
                 let is_refusing = reported.any(|(_, report)| report.out_of_space);
-                empty_bytes > 0 && (room(live, FILL_ADMITTED) == 0 || is_refusing && pool.tight)
+                empty_bytes > 0 && (room(live, FILL_ADMITTED) == 0 || is_refusing && pool.is_low_on_space)
             }
         };
         if full {
@@ -296,7 +296,7 @@ impl ClusterState {
             outage_bytes: within_total(forecast.without_domains(1)),
             worst_outage_bytes: within_total(forecast.worst_outage()),
             degraded_bytes,
-            free_for_copies_bytes: (ledger.reach_mib > 0).then_some(for_copies),
+            free_for_copies_bytes: (ledger.allocatable_mib > 0).then_some(for_copies),
         }
     }
 }

@@ -141,7 +141,8 @@ pub enum Command {
         /// The chunks in doubt, which a write of the stopped owner may still reach. No write can reach the other chunks of
         /// its epoch. Other senders cannot know this and pass `None`: every chunk then waits until its writer is fenced.
         #[serde(default)]
-        unsettled: Option<Vec<ChunkAddress>>,
+        #[serde(rename = "unsettled")]
+        in_doubt: Option<Vec<ChunkAddress>>,
     },
     /// Allows a host to use a volume.
     AllowHost {
@@ -218,7 +219,8 @@ pub enum Command {
         /// The replacement as granted. Every write to its chunk has completed durably, and no further write will be sent.
         replacement: Replacement,
         /// Whether every write that this owner sent to the replaced chunk has completed too.
-        settled: bool,
+        #[serde(rename = "settled")]
+        drained: bool,
     },
     /// Gives back the chunk of a rebuild attempt that ended without being installed.
     ReturnReplacement {
@@ -229,7 +231,8 @@ pub enum Command {
         /// The replacement as granted.
         replacement: Replacement,
         /// Whether every write to the chunk has completed. If not, the chunk stays in quarantine until its writer is fenced.
-        settled: bool,
+        #[serde(rename = "settled")]
+        drained: bool,
     },
     /// Records a checkpoint and frees bands. Replies [`Reply::Root`].
     PublishRoot {
@@ -270,7 +273,8 @@ pub enum Command {
         /// The last stripe of that epoch. Every stripe up to this number is complete.
         last_stripe: StripeNumber,
         /// The chunks in doubt, which a write of this owner may still reach. No write can reach its epoch's other chunks.
-        unsettled: Vec<ChunkAddress>,
+        #[serde(rename = "unsettled")]
+        in_doubt: Vec<ChunkAddress>,
         /// The new owner.
         to: NodeId,
     },
@@ -400,7 +404,8 @@ pub enum Command {
         /// The owner's epoch, which may be serving or recovering.
         epoch: Epoch,
         /// The chunks in doubt, which a write of this owner may still reach.
-        unsettled: Vec<ChunkAddress>,
+        #[serde(rename = "unsettled")]
+        in_doubt: Vec<ChunkAddress>,
         /// The new owner, which may be the same node.
         to: NodeId,
     },

@@ -1,6 +1,6 @@
 //! The numbers that `apply` computes with.
 //!
-//! They are replicated state, so a log replays to the grants that were answered, whichever release replays it. A release
+//! They are replicated state, so a log replays to the grants that were made, whichever release replays it. A release
 //! that wants another value proposes [`Command::SetConstant`](crate::Command::SetConstant).
 
 use std::ops::RangeInclusive;

@@ -36,7 +36,10 @@ impl ClusterMap {
             && self.outdated.is_none()
             && self.in_service(drive)
             && !drive.is_leaving()
-            && !self.pools.values().any(|pool| pool.tight && pool.uses(drive))
+            && !self
+                .pools
+                .values()
+                .any(|pool| pool.is_low_on_space && pool.uses(drive))
     }
 }
 

@@ -13,7 +13,7 @@ use crate::map::policy::Policy;
 use crate::map::{DriveState, IncarnationState, Node, NodeState, Phase, Registration};
 use crate::model::dedup::stores_are_private;
 use crate::model::{doubts_keep_snapshots, shapes_are_current};
-use crate::ownership::surrendered_epochs_are_settled;
+use crate::ownership::surrendered_epochs_are_drained;
 use crate::presentation::slots_are_unique;
 use crate::replay::OldFeature;
 use crate::rule::grants_survive_a_server;
@@ -45,7 +45,7 @@ pub fn violations(state: &ClusterState) -> Vec<Violation> {
         retired_nqns_are_not_in_use,
         places_are_unique,
         phases_agree_with_epochs,
-        surrendered_epochs_are_settled,
+        surrendered_epochs_are_drained,
         the_root_lies_in_a_band_of_the_volume,
         quarantine_waits_for_somebody,
         replacements_belong_to_the_owner_and_a_column,

@@ -30,7 +30,8 @@ pub struct VolumeLayout {
     /// epoch.
     pub ended: Vec<(Epoch, StripeNumber)>,
     /// The requests for bands that were granted in the current epoch, each with its bands, oldest first.
-    pub answered: Vec<(u64, Vec<BandId>)>,
+    #[serde(rename = "answered")]
+    pub recent_grants: Vec<(u64, Vec<BandId>)>,
     /// Fresh chunks granted to rebuilds of the current epoch and not installed yet; at most one for each column.
     #[serde(default)]
     pub replacements: Vec<GrantedReplacement>,
@@ -71,11 +72,13 @@ pub struct BandRecord {
     /// The only incarnation that was ever allowed to write to the band, apart from the replaced columns.
     pub writer: IncarnationId,
     /// Whether the writer has confirmed that all its writes to the band have completed, apart from the columns in
-    /// `unsettled`.
-    pub settled: bool,
-    /// The columns with writes in doubt: a write may still reach these columns although `settled` is set.
+    /// `in_doubt`.
+    #[serde(rename = "settled")]
+    pub drained: bool,
+    /// The columns with writes in doubt: a write may still reach these columns although `drained` is set.
     #[serde(default)]
-    pub unsettled: BTreeSet<u8>,
+    #[serde(rename = "unsettled")]
+    pub in_doubt: BTreeSet<u8>,
     /// Columns that a rebuild has replaced.
     #[serde(default)]
     pub replaced: BTreeMap<u8, Replaced>,
@@ -100,9 +103,9 @@ pub struct Replaced {
 impl BandRecord {
     /// Returns the incarnation that may still have a write to `column`'s chunk in flight, or `None` if all writes are known
     /// to have completed.
-    pub(super) fn unsettled_writer(&self, column: u8) -> Option<IncarnationId> {
+    pub(super) fn writer_in_doubt(&self, column: u8) -> Option<IncarnationId> {
         let completed =
-            self.settled && !self.unsettled.contains(&column) || self.replaced.contains_key(&column);
+            self.drained && !self.in_doubt.contains(&column) || self.replaced.contains_key(&column);
         (!completed).then_some(self.writer)
     }
 
@@ -172,14 +175,14 @@ impl DriveChunks {
 impl VolumeLayout {
     /// Records that the owner of `epoch` has stopped. All writes to the epoch's bands have completed, except that writes to
     /// the chunks in `but` may still be in flight.
-    pub(super) fn settle_epoch(&mut self, epoch: Epoch, but: &[ChunkAddress]) {
+    pub(super) fn mark_drained(&mut self, epoch: Epoch, but: &[ChunkAddress]) {
         for record in self
             .bands
             .values_mut()
             .filter(|record| record.band.epoch == epoch)
         {
-            record.settled = true;
-            record.unsettled = (0u8..)
+            record.drained = true;
+            record.in_doubt = (0u8..)
                 .zip(&record.band.columns)
                 .filter(|(_, chunk)| but.contains(chunk))
                 .map(|(column, _)| column)

@@ -255,7 +255,7 @@ impl ClusterMap {
     pub fn home(&self, drive: &Drive) -> Home {
         match &drive.home {
             DriveHome::Node(node) => Home::Node(*node),
-            DriveHome::External { box_name, .. } => Home::Box(box_name.clone()),
+            DriveHome::External { target_name, .. } => Home::External(target_name.clone()),
         }
     }
 

@@ -10,7 +10,7 @@
 //!                          the same E)                      │
 //!                            ▲          Handover            │
 //!                            └──────────────────────────────┘
-//!                               (recover: None, E is settled)
+//!                               (recover: None, E is drained)
 //! ```
 //!
 //! A surrender leads from Serving or Recovering to Recovering. The successor recovers as in a takeover, but the owner has
@@ -47,11 +47,11 @@ impl ClusterState {
         if !self.map.is_live(incarnation) {
             return Err(Refusal::IncarnationIsDead(incarnation));
         }
-        let answers = volumes
+        let replies = volumes
             .iter()
             .map(|&(volume, expected)| (volume, self.take_over_one(node, incarnation, volume, expected)))
             .collect();
-        Ok(Reply::Takeovers(answers))
+        Ok(Reply::Takeovers(replies))
     }
 
     fn take_over_one(
@@ -71,7 +71,7 @@ impl ClusterState {
         if let (Phase::Recovering { owner, .. }, true) = (volume.phase, volume.epoch.0 == expected.0 + 1)
             && owner.incarnation == incarnation
         {
-            // The answer of the first attempt was lost.
+            // The reply of the first attempt was lost.
             return Ok(volume.epoch);
         }
         if volume.epoch != expected {
@@ -117,7 +117,7 @@ impl ClusterState {
         recover: Option<Epoch>,
     ) -> Epoch {
         let layout = self.layout_mut(id);
-        layout.answered.clear();
+        layout.recent_grants.clear();
         layout.is_relocating = false;
         // What the former epoch's rebuilds were writing counts no more, and is not known to have ended.
         self.give_up_replacements(id, |_| true);
@@ -218,7 +218,7 @@ impl ClusterState {
         id: VolumeId,
         epoch: Epoch,
         last_stripe: StripeNumber,
-        unsettled: &[ChunkAddress],
+        in_doubt: &[ChunkAddress],
         to: NodeId,
     ) -> Result<Reply, Refusal> {
         if let Some(reply) = self.repeated_handover(id, epoch, last_stripe, to) {
@@ -229,7 +229,7 @@ impl ClusterState {
             return Err(Refusal::WrongPhase(id));
         }
         let incarnation = self.check_node_up(to)?;
-        self.layout_mut(id).settle_epoch(epoch, unsettled);
+        self.layout_mut(id).mark_drained(epoch, in_doubt);
         self.end_epoch(id, epoch, last_stripe);
         let volume = self.volume_mut(id)?;
         volume.move_to = None;
@@ -240,7 +240,7 @@ impl ClusterState {
         &mut self,
         id: VolumeId,
         epoch: Epoch,
-        unsettled: &[ChunkAddress],
+        in_doubt: &[ChunkAddress],
         to: NodeId,
     ) -> Result<Reply, Refusal> {
         let volume = self.volume(id)?;
@@ -256,7 +256,7 @@ impl ClusterState {
         let recover = match self.volume(id)?.phase {
             Phase::Serving { .. } => {
                 let layout = self.layout_mut(id);
-                layout.settle_epoch(epoch, unsettled);
+                layout.mark_drained(epoch, in_doubt);
                 layout.surrendered = Some(epoch);
                 Some(epoch)
             }
@@ -333,8 +333,8 @@ impl ClusterState {
     }
 }
 
-/// Only the epoch to recover is marked as surrendered, and only if its own writer has settled its bands.
-pub(crate) fn surrendered_epochs_are_settled(state: &ClusterState) -> Vec<Violation> {
+/// Only the epoch to recover is marked as surrendered, and only if its own writer has drained its bands.
+pub(crate) fn surrendered_epochs_are_drained(state: &ClusterState) -> Vec<Violation> {
     let mut found = Vec::new();
     for (id, layout) in &state.layouts {
         let Some(epoch) = layout.surrendered else { continue };
@@ -344,8 +344,8 @@ pub(crate) fn surrendered_epochs_are_settled(state: &ClusterState) -> Vec<Violat
             phase => found.push(format!("{epoch} of {id} is marked as surrendered in {phase:?}")),
         }
         let records = layout.bands.values();
-        let unsettled = records.filter(|record| record.band.epoch == epoch && !record.settled);
-        found.extend(unsettled.map(|record| {
+        let in_doubt = records.filter(|record| record.band.epoch == epoch && !record.drained);
+        found.extend(in_doubt.map(|record| {
             format!(
                 "{epoch} of {id} is marked as surrendered, and its writer has not settled {}",
                 record.band.id

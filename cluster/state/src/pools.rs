@@ -25,7 +25,7 @@ impl Pool {
             is_zoned: false,
             has_named_classes: false,
             fast_pool: None,
-            tight: false,
+            is_low_on_space: false,
             trash_seconds: 0,
             compression: Default::default(),
             shards_per_domain: 1,

@@ -45,8 +45,8 @@ impl ClusterState {
             version,
         } = *wanted;
         let owner = self.serving_owner(id, epoch)?;
-        if let Some(answer) = self.granted_before(wanted) {
-            return Ok(Reply::Replacement(answer));
+        if let Some(reply) = self.granted_before(wanted) {
+            return Ok(Reply::Replacement(reply));
         }
         let record = self.band_at(id, band, version)?;
         let size = record.band.chunk_size;
@@ -91,7 +91,7 @@ impl ClusterState {
         id: VolumeId,
         epoch: Epoch,
         replacement: &Replacement,
-        settled: bool,
+        drained: bool,
     ) -> Result<Reply, Refusal> {
         let owner = self.serving_owner(id, epoch)?;
         let Replacement { band, column, .. } = *replacement;
@@ -99,7 +99,7 @@ impl ClusterState {
         let record = layout.bands.get(&band).ok_or(Refusal::NoSuchBand(band))?;
         let installed = record.replaced.get(&column).map(|replaced| replaced.installed);
         if installed == Some(*replacement) {
-            // The answer was lost.
+            // The reply was lost.
             return Ok(Reply::Band(record.band.clone()));
         }
         if record.band.version != replacement.version {
@@ -121,9 +121,9 @@ impl ClusterState {
             .ok_or(Refusal::NoSuchColumn { band, column })?;
         let size = record.band.chunk_size;
         // The live owner knows how its own writes of this epoch have ended, and of nobody else's.
-        let own = settled && record.writer == owner.incarnation && record.band.epoch == epoch;
-        let unsettled = record
-            .unsettled_writer(column)
+        let own = drained && record.writer == owner.incarnation && record.band.epoch == epoch;
+        let in_doubt = record
+            .writer_in_doubt(column)
             .filter(|_| !own && !planted(Bug::ReplacedChunkIsFree));
 
         let layout = self.layout_mut(id);
@@ -144,7 +144,7 @@ impl ClusterState {
         );
         let band = record.band.clone();
         self.note_band_change(id, Some(&former), Some(&band));
-        match unsettled {
+        match in_doubt {
             Some(writer) => self.quarantine(old, size, writer),
             None => self.release(old, size),
         }
@@ -156,7 +156,7 @@ impl ClusterState {
         id: VolumeId,
         epoch: Epoch,
         replacement: &Replacement,
-        settled: bool,
+        drained: bool,
     ) -> Result<Reply, Refusal> {
         let owner = self.owner_at(id, epoch)?;
         self.remember_aborted(id, |other| other == replacement);
@@ -167,7 +167,7 @@ impl ClusterState {
             return Ok(Reply::Unchanged);
         };
         let granted = layout.replacements.remove(index);
-        if settled && granted.writer == owner.incarnation {
+        if drained && granted.writer == owner.incarnation {
             self.release(replacement.chunk, granted.size);
         } else {
             self.quarantine(replacement.chunk, granted.size, granted.writer);
@@ -231,7 +231,7 @@ impl ClusterState {
         }
     }
 
-    /// The chunk that answered this request before, while its attempt counts.
+    /// The chunk that this request was granted before, while its attempt counts.
     fn granted_before(&self, wanted: &ReplacementRequest) -> Option<Replacement> {
         let replacements = &self.layouts.get(&wanted.volume)?.replacements;
         replacements

@@ -2,7 +2,7 @@
 //!
 //! A full pool must still be able to compact, take over, checkpoint and rebuild: otherwise it could never be emptied
 //! again (`docs/design/capacity.md`). So the reserve is counted in what bands can reach: a pool
-//! whose domains are filled unevenly, because one of them was away for a while or is larger, may have free space that
+//! whose domains are filled unevenly, because one of them was offline for a while or is larger, may have free space that
 //! no band of k + m columns can use.
 
 use serde::{Deserialize, Serialize};
@@ -22,11 +22,13 @@ pub struct PoolSpace {
     /// Chunk areas.
     pub capacity_mib: u64,
     /// Capacity that full-width bands can use in an empty pool.
-    pub reach_mib: u64,
+    #[serde(rename = "reach_mib")]
+    pub allocatable_mib: u64,
     /// Neither taken nor in quarantine.
     pub free_mib: u64,
     /// The part of the free space that bands can use.
-    pub free_reach_mib: u64,
+    #[serde(rename = "free_reach_mib")]
+    pub free_allocatable_mib: u64,
     /// In quarantine.
     pub quarantined_mib: u64,
     /// Distinct failure domains.
@@ -51,7 +53,7 @@ impl PoolSpace {
     pub fn available_mib(&self, purpose: BandPurpose) -> u64 {
         match purpose {
             BandPurpose::User | BandPurpose::Overdue => {
-                self.free_reach_mib.saturating_sub(self.reserve_mib())
+                self.free_allocatable_mib.saturating_sub(self.reserve_mib())
             }
             BandPurpose::Internal | BandPurpose::Relocation => self.free_mib,
         }
@@ -60,12 +62,12 @@ impl PoolSpace {
     /// The refusal for want of space.
     pub fn no_space(&self) -> Refusal {
         Refusal::NoSpace {
-            free_mib: self.free_reach_mib,
+            free_mib: self.free_allocatable_mib,
             reserve_mib: self.reserve_mib(),
         }
     }
 
-    /// Whether hosts have so little left that garbage has to become space. `was` is the last answer: it changes with
+    /// Whether hosts have so little left that garbage has to become space. `was` is the last result: it changes with
     /// hysteresis. Computed with [`Constants::INITIAL`].
     #[must_use]
     pub fn is_low_on_space(&self, was: bool) -> bool {
@@ -75,65 +77,66 @@ impl PoolSpace {
     /// [`PoolSpace::is_low_on_space`] with a cluster's own constants. With only one band left for each volume, it would depend
     /// on how sizes divide whether owners are told before hosts are refused.
     pub(crate) fn is_low(&self, was: bool, constants: &Constants) -> bool {
-        let usable = self.reach_mib.saturating_sub(self.reserve_mib());
-        let left = self.free_reach_mib.saturating_sub(self.reserve_mib());
+        let usable = self.allocatable_mib.saturating_sub(self.reserve_mib());
+        let left = self.free_allocatable_mib.saturating_sub(self.reserve_mib());
         let two_bands_each = self.internal_reserve_mib / (constants.internal_bands_per_volume / 2);
-        let tight = two_bands_each.max(usable / constants.low_space_divisor);
-        usable > 0 && left < if was { tight * 4 / 3 } else { tight }
+        let threshold = two_bands_each.max(usable / constants.low_space_divisor);
+        usable > 0 && left < if was { threshold * 4 / 3 } else { threshold }
     }
 
     /// What hosts could store in an empty pool of this shape, in full stripes of the pool's geometry, in bytes.
     #[must_use]
     pub fn usable_bytes(&self) -> u64 {
-        let raw = self.reach_mib.saturating_sub(self.reserve_mib()) << 20;
+        let raw = self.allocatable_mib.saturating_sub(self.reserve_mib()) << 20;
         raw / u64::from(self.geometry.n()) * u64::from(self.geometry.k)
     }
 }
 
 /// MiB of raw capacity that a pool keeps for what its volumes' engines write on their own account. `chunks` are the
-/// largest that each volume takes, `reach_mib` is what bands reach of an empty pool. Computed with
+/// largest that each volume takes, `allocatable_mib` is the allocatable space of an empty pool. Computed with
 /// [`Constants::INITIAL`].
 #[must_use]
 pub fn internal_reserve_mib(
     chunks: impl IntoIterator<Item = ChunkSize>,
     geometry: Geometry,
-    reach_mib: u64,
+    allocatable_mib: u64,
 ) -> u64 {
     let mut volumes = VolumeSums::default();
     for chunk in chunks {
         volumes.chunks_mib += u64::from(chunk.mib());
         volumes.count += 1;
     }
-    internal_reserve_with(&Constants::INITIAL, &volumes, geometry, reach_mib)
+    internal_reserve_with(&Constants::INITIAL, &volumes, geometry, allocatable_mib)
 }
 
 fn internal_reserve_with(
     constants: &Constants,
     volumes: &VolumeSums,
     geometry: Geometry,
-    reach_mib: u64,
+    allocatable_mib: u64,
 ) -> u64 {
     let n = u64::from(geometry.n());
     let (chunks_mib, volumes) = (volumes.chunks_mib, volumes.count);
-    let wished_mib = chunks_mib * n * constants.internal_bands_per_volume + reach_mib / constants.map_divisor;
+    let wished_mib =
+        chunks_mib * n * constants.internal_bands_per_volume + allocatable_mib / constants.map_divisor;
     let takeover_mib = volumes * n * constants.takeover_bands_per_volume * u64::from(ChunkSize::Mib1.mib());
     wished_mib
-        .min(reach_mib / constants.internal_max_divisor)
-        .max(takeover_mib.min(reach_mib / constants.takeover_max_divisor))
+        .min(allocatable_mib / constants.internal_max_divisor)
+        .max(takeover_mib.min(allocatable_mib / constants.takeover_max_divisor))
 }
 
 /// What bands reach of the free space of these domains as placement grants them: as wide as domains with space allow, and
 /// narrower once some are full.
 pub(crate) fn granted_mib(mut free: Vec<u64>, narrowest: u8, widest: u8) -> u64 {
-    let mut reach_mib = 0;
+    let mut allocatable_mib = 0;
     for width in (narrowest..=widest).rev() {
         let depth_mib = depth_mib(free.iter().copied(), width);
-        reach_mib += depth_mib * u64::from(width);
+        allocatable_mib += depth_mib * u64::from(width);
         for left in &mut free {
             *left = left.saturating_sub(depth_mib);
         }
     }
-    reach_mib
+    allocatable_mib
 }
 
 impl ClusterState {
@@ -150,9 +153,9 @@ impl ClusterState {
         let drives = self.drive_sums(pool);
         PoolSpace {
             capacity_mib: ledger.columns.iter().map(|column| column.0).sum(),
-            reach_mib: ledger.reach_mib,
+            allocatable_mib: ledger.allocatable_mib,
             free_mib: ledger.columns.iter().map(|column| column.1).sum(),
-            free_reach_mib: ledger.free_mib,
+            free_allocatable_mib: ledger.free_mib,
             quarantined_mib: drives.quarantined_mib,
             domains: u32::try_from(drives.by_domain.len()).unwrap_or(u32::MAX),
             rebuild_reserve_mib: 0,
@@ -186,8 +189,9 @@ impl ClusterState {
         let widest = n.max(1 + m);
         let width = u8::try_from(columns.len()).map_or(widest, |columns| columns.min(widest));
         let depth_mib_empty = depth_mib(capacities(), width);
-        let reach_mib = depth_mib_empty * u64::from(width);
-        let internal_reserve_mib = internal_reserve_with(&constants, &volumes, pool.geometry, reach_mib);
+        let allocatable_mib = depth_mib_empty * u64::from(width);
+        let internal_reserve_mib =
+            internal_reserve_with(&constants, &volumes, pool.geometry, allocatable_mib);
         // Losing the largest domain d needs room for its chunks on the others: free − free(d) ≥ taken(d), which is free
         // ≥ capacity(d), or as much of it as bands can take. If the others cannot hold n columns, there is nowhere to
         // rebuild to and nothing to keep.
@@ -200,9 +204,9 @@ impl ClusterState {
         };
         PoolSpace {
             capacity_mib: capacities().sum(),
-            reach_mib,
+            allocatable_mib,
             free_mib: free().sum(),
-            free_reach_mib: granted_mib(free().collect(), 1 + m, width),
+            free_allocatable_mib: granted_mib(free().collect(), 1 + m, width),
             quarantined_mib: drives.quarantined_mib,
             domains: u32::try_from(by_domain.len()).unwrap_or(u32::MAX),
             rebuild_reserve_mib,

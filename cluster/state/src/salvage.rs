@@ -37,7 +37,7 @@ impl ClusterState {
     pub(super) fn salvage(&mut self, command: SalvageCommand) -> Result<Reply, Refusal> {
         let (SalvageCommand::Preview { volume: id, .. }
         | SalvageCommand::Start { volume: id, .. }
-        | SalvageCommand::Answer { volume: id, .. }
+        | SalvageCommand::Complete { volume: id, .. }
         | SalvageCommand::RecordLoss { volume: id, .. }) = command;
         let volume = self.volume(id)?;
         let mut state = volume.salvage.clone();
@@ -72,7 +72,7 @@ impl ClusterState {
                 }
                 (state.requests, state.pending) = (number, Some(self.confirm_salvage(request, powered_off)?));
             }
-            SalvageCommand::Answer {
+            SalvageCommand::Complete {
                 epoch,
                 number,
                 outcome,
@@ -100,7 +100,7 @@ impl ClusterState {
                             damaged_snapshots = Some(BTreeSet::new());
                         }
                     }
-                    state.answered = Some((request, outcome));
+                    state.completed = Some((request, outcome));
                 }
             }
             SalvageCommand::RecordLoss { epoch, mut loss, .. } => {
@@ -112,7 +112,7 @@ impl ClusterState {
             }
         }
         let changed = state != volume.salvage;
-        let is_salvaged = marks_snapshots && state.answered != volume.salvage.answered;
+        let is_salvaged = marks_snapshots && state.completed != volume.salvage.completed;
         marks_snapshots &= changed
             && volume.services.kind().allows(Operation::Change)
             && self.map.has(OldFeature::SalvagedSnapshots);

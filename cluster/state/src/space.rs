@@ -175,7 +175,7 @@ impl DriveSpace {
         }
     }
 
-    /// Takes the first chunk of `size`; answers its offset, or `None` if none is left.
+    /// Takes the first chunk of `size`; returns its offset, or `None` if none is left.
     pub fn allocate(&mut self, size: ChunkSize) -> Option<u32> {
         let carved = self.carved[size as usize].slabs.first().copied();
         let free = || Some(self.first_free).filter(|&index| self.slots(index, size) > 0);

@@ -163,7 +163,7 @@ impl Checked {
             incarnation,
             volumes: vec![(volume, expected)],
         }) {
-            Reply::Takeovers(mut answers) => answers.remove(0).1,
+            Reply::Takeovers(mut replies) => replies.remove(0).1,
             reply => panic!("{reply:?}"),
         }
     }
@@ -215,7 +215,7 @@ impl Checked {
                 stripe: StripeNumber(1),
             },
             freed: freed.to_vec(),
-            unsettled: vec![],
+            in_doubt: vec![],
             usage: None,
             coverage: Default::default(),
         }

@@ -260,7 +260,7 @@ impl ClusterState {
         &mut self,
         id: VolumeId,
         epoch: Epoch,
-        unsettled: Option<&[ChunkAddress]>,
+        in_doubt: Option<&[ChunkAddress]>,
     ) -> Result<Reply, Refusal> {
         let Some(volume) = self.map.volumes.get(&id) else {
             return self.absent_volume(id);
@@ -276,10 +276,10 @@ impl ClusterState {
         }
         // Only the owner knows what has completed of all it ever sent, and only while it counts: from a dead one the
         // word may be of any age, and its chunks wait for its fencing.
-        if let (Some(owner), Some(unsettled)) = (owner, unsettled)
+        if let (Some(owner), Some(in_doubt)) = (owner, in_doubt)
             && self.map.is_live(owner.incarnation)
         {
-            self.layout_mut(id).settle_epoch(owner.epoch, unsettled);
+            self.layout_mut(id).mark_drained(owner.epoch, in_doubt);
         }
         self.forget_volume(id);
         self.map_changed();

@@ -247,7 +247,7 @@ impl PoolStatus {
             domains_needed: space.geometry.n(),
             raw_bytes: space.capacity_mib << 20,
             free_bytes: space.free_mib << 20,
-            allocatable_bytes: space.free_reach_mib << 20,
+            allocatable_bytes: space.free_allocatable_mib << 20,
             free_for_hosts_bytes: capacity.map_or(without_parity, |capacity| capacity.free_bytes),
             guaranteed_bytes: capacity.map_or(0, |capacity| capacity.guaranteed_bytes),
             quarantined_bytes: space.quarantined_mib << 20,

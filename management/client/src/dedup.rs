@@ -117,7 +117,7 @@ impl DedupStatus {
         let mut in_pool = Vec::from_iter(map.user_volumes().filter(|volume| volume.pool == pool.id));
         in_pool.retain(|volume| volume.services.is_encrypted());
         let lacks_room =
-            is_due && store.is_none() && (pool.tight || pool.pressure.admission != Admission::Open);
+            is_due && store.is_none() && (pool.is_low_on_space || pool.pressure.admission != Admission::Open);
         let wait = if lacks_room {
             Some("the pool has no room for a store; add drives, or delete data")
         } else if is_due

@@ -316,7 +316,7 @@ impl Client {
                     subnqn: subnqn.to_string(),
                     nsid: *nsid,
                     // A name cannot contain the colons of an IPv6 address.
-                    box_name: domain
+                    target_name: domain
                         .clone()
                         .unwrap_or_else(|| address.ip().to_string().replace(':', "-")),
                 };
@@ -336,7 +336,7 @@ impl Client {
                     address: address.clone(),
                     subnqn: subnqn.to_string(),
                     nsid: *nsid,
-                    box_name: domain.clone().unwrap_or_else(|| host.to_ascii_lowercase()),
+                    target_name: domain.clone().unwrap_or_else(|| host.to_ascii_lowercase()),
                 };
                 (agent.as_deref(), Source::External(target))
             }
@@ -440,7 +440,7 @@ fn domain(map: &ClusterMap, drive: &Drive) -> String {
         DriveHome::Node(node) => view::node_name(map, *node),
         // This text is a released JSON value, so it says "third party" for an external target.
         DriveHome::External {
-            address, box_name, ..
-        } => format!("{box_name} (third party at {address})"),
+            address, target_name, ..
+        } => format!("{target_name} (third party at {address})"),
     }
 }

@@ -168,7 +168,7 @@ impl DriveInfo {
                 transport,
                 subnqn,
                 nsid,
-                box_name: domain,
+                target_name: domain,
             } => (
                 None,
                 Some(ExternalInfo {
@@ -268,7 +268,7 @@ impl PoolInfo {
             shards_per_domain: pool.shards_per_domain,
             classes: pool.drive_classes().into_iter().collect(),
             fast_pool: pool.fast_pool.map(|fast| view::pool_name(map, fast.pool)),
-            low_space: pool.tight,
+            low_space: pool.is_low_on_space,
             compression: pool.compression,
             trash_seconds: pool.trash_seconds,
             quota_bytes: pool.quota_bytes,

@@ -121,7 +121,7 @@ impl Client {
         let name = &volume.name;
         let (request, loss) = match volume
             .salvage
-            .answered
+            .completed
             .as_ref()
             .filter(|(request, _)| is_this(request))
         {

@@ -70,7 +70,7 @@ impl Tracked {
         if self.running.is_some() || group.plan().is_paused || is_unsettled {
             return false;
         }
-        let is_requested = !group.has_answered(group.requested());
+        let is_requested = !group.has_completed(group.requested());
         match self.last {
             Some((at, Ending::Failed)) => {
                 group.requested() > self.attempted_request || at.elapsed() >= self.retry_pause

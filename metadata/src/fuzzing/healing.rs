@@ -79,7 +79,7 @@ pub(super) fn commands() -> Vec<Command> {
         Command::Surrender {
             volume,
             epoch: Epoch(1),
-            unsettled: vec![chunk],
+            in_doubt: vec![chunk],
             to: node,
         },
         Command::ConfirmWithdrawal {

@@ -162,7 +162,7 @@ impl Driver {
                 due = started + core.due(now);
                 continue;
             }
-            core.set_answering(self.responsive());
+            core.set_responsive(self.responsive());
             let (map, changed) = self.shared.map_since(decided_on);
             decided_on = Some(map.version);
             let decisions = core.decide_after(now, &map, changed.as_ref());

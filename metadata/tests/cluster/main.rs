@@ -528,7 +528,7 @@ fn a_volume_of_very_many_bands_is_granted_with_all_of_them() {
             stripe: StripeNumber(1),
         },
         freed: Vec::new(),
-        unsettled: Vec::new(),
+        in_doubt: Vec::new(),
         usage: None,
         coverage: Default::default(),
     };

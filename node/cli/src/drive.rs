@@ -84,7 +84,7 @@ pub(crate) struct DriveAddArgs {
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
     pub(crate) agent: Option<String>,
     /// Absolute path of a block device or file on the agent's server.
-    #[arg(long, requires = "agent", conflicts_with_all = ["subnqn", "nsid", "box_name", "dhchap_secret_file", "dhchap_ctrl_secret_file"])]
+    #[arg(long, requires = "agent", conflicts_with_all = ["subnqn", "nsid", "target_name", "dhchap_secret_file", "dhchap_ctrl_secret_file"])]
     pub(crate) path: Option<PathBuf>,
     /// Address of an external NVMe/TCP target. Requires --subnqn and --nsid.
     #[arg(long, value_name = "HOST:PORT", requires_all = ["subnqn", "nsid"], value_parser = parse_target)]
@@ -101,7 +101,7 @@ pub(crate) struct DriveAddArgs {
     /// Failure domain of an external drive; give drives that fail together the same name. Default: the target's IP
     /// address or host name.
     #[arg(long = "box", value_name = "NAME")]
-    pub(crate) box_name: Option<String>,
+    pub(crate) target_name: Option<String>,
     #[command(flatten)]
     pub(crate) secrets: ChapFiles,
     /// Media class of the drive, by which pools choose their drives. Default: the class in the agent's configuration, or else zoned for a drive with zones, hdd for a rotating drive, and otherwise tlc.
@@ -225,7 +225,7 @@ fn spec(args: DriveAddArgs) -> Result<DriveSpec> {
     ) {
         (Some(agent), Some(path), ..) => DriveSource::Local { agent, path },
         (agent, None, Some(address), Some(subnqn), Some(nsid)) => {
-            DriveSource::external(agent, address, subnqn, nsid, args.box_name)
+            DriveSource::external(agent, address, subnqn, nsid, args.target_name)
         }
         _ => unreachable!("clap requires --path and --agent, or a target with --subnqn and --nsid"),
     };

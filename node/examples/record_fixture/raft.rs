@@ -253,7 +253,7 @@ impl Driver {
             Command::Surrender {
                 volume,
                 epoch,
-                unsettled: Vec::new(),
+                in_doubt: Vec::new(),
                 to: found.phase.owner().context("no owner")?.node,
             },
             Command::Heal(HealCommand::SetPolicy { setting, value: 7 }),
@@ -314,7 +314,7 @@ impl Driver {
                 volume: id,
                 epoch,
                 last_stripe: StripeNumber(self.random.random_range(1..1000)),
-                unsettled: Vec::new(),
+                in_doubt: Vec::new(),
                 to: node,
             },
             (_, 82..84, _) => Command::RequestMove {
@@ -633,7 +633,7 @@ impl Driver {
                 stripe,
             },
             freed: freed.iter().map(|band| band.id).collect(),
-            unsettled: chunks.filter(|_| self.random.random_bool(0.05)).collect(),
+            in_doubt: chunks.filter(|_| self.random.random_bool(0.05)).collect(),
             // Earlier levels ignore both.
             usage: Some(SpaceUsage {
                 stored_bytes: live_bytes / 2,
@@ -666,7 +666,7 @@ impl Driver {
         let Some(band) = bands.choose(&mut self.random) else {
             return Ok(());
         };
-        let (volume, epoch, settled) = (volume.id, volume.epoch, self.random.random());
+        let (volume, epoch, drained) = (volume.id, volume.epoch, self.random.random());
         let request = ReplacementRequest {
             volume,
             epoch,
@@ -685,13 +685,13 @@ impl Driver {
                 volume,
                 epoch,
                 replacement,
-                settled,
+                drained,
             },
             false => Command::ReturnReplacement {
                 volume,
                 epoch,
                 replacement,
-                settled,
+                drained,
             },
         };
         self.propose(command).await.map(drop)

@@ -197,7 +197,7 @@ fn an_external_target_is_a_domain_of_its_own() {
     let mut drives = cluster(2, 1);
     for id in [3, 4, 5] {
         let mut external = drive(id, 0, 10_000);
-        external.home = Home::Box("array".into());
+        external.home = Home::External("array".into());
         drives.push(external);
     }
     let band = one(drives.clone(), &request(geometry(2, 1), 1));

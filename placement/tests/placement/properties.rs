@@ -13,7 +13,7 @@ use weft_proto::id::{DriveId, NodeId};
 fn a_drive() -> impl Strategy<Value = Drive> {
     let home = prop_oneof![
         4 => (1u32..12).prop_map(|node| Home::Node(NodeId(node))),
-        1 => (0u32..3).prop_map(|number| Home::Box(format!("box{number}"))),
+        1 => (0u32..3).prop_map(|number| Home::External(format!("box{number}"))),
     ];
     let class = prop_oneof![4 => Just(DriveClass::Tlc), 1 => Just(DriveClass::Qlc)];
     let chunks = prop_oneof![1 => Just(0u64), 3 => 1u64..6, 3 => 6u64..200];

@@ -74,7 +74,7 @@ pub struct Quiesced {
     /// The last stripe of the epoch. The root covers every stripe up to and including this stripe.
     pub last: StripeNumber,
     /// Chunks in doubt: a write of this epoch may still reach them.
-    pub unsettled: Vec<ChunkAddress>,
+    pub in_doubt: Vec<ChunkAddress>,
 }
 
 impl Engine {
@@ -185,9 +185,9 @@ impl Engine {
             return Err(error);
         }
         let last = core.write.last_stripe();
-        let unsettled = core.in_doubt_chunks();
+        let in_doubt = core.in_doubt_chunks();
         core.stop(State::Closed);
-        Ok(Quiesced { last, unsettled })
+        Ok(Quiesced { last, in_doubt })
     }
 
     /// Stops at once, as a crash would, and publishes nothing.

@@ -380,7 +380,7 @@ impl Planner<'_> {
             }
         };
         // Only a rebuild restores redundancy without waiting for space or for a checkpoint.
-        let prefers_replace = was_relocated || pool.tight && !is_displaced;
+        let prefers_replace = was_relocated || pool.is_low_on_space && !is_displaced;
         match replace {
             Ok(choice) if !relocates || prefers_replace => Ok(choice),
             Err(blocked) if !relocates || blocked == Blocked::TooManyMissing && was_relocated => Err(blocked),

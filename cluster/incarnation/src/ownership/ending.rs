@@ -95,7 +95,7 @@ impl Ownership {
             volume,
             epoch: owner.epoch,
             last_stripe: quiesced.last,
-            unsettled: quiesced.unsettled.clone(),
+            in_doubt: quiesced.in_doubt.clone(),
             to,
         };
         let reply = self.pass_on(volume, to, handover).await;
@@ -146,8 +146,8 @@ impl Ownership {
         }
         engine.abort();
         self.stopped(volume, owner);
-        let unsettled = engine.abort_and_drain(DRAIN).await;
-        self.propose_surrender(volume, owner, unsettled, cause).await
+        let in_doubt = engine.abort_and_drain(DRAIN).await;
+        self.propose_surrender(volume, owner, in_doubt, cause).await
     }
 
     /// Stops an opening whose future has ended or was dropped, and surrenders its epoch.
@@ -159,7 +159,7 @@ impl Ownership {
         cause: Cause,
     ) -> bool {
         let opening = progress.opening.borrow().clone();
-        let unsettled = match opening {
+        let in_doubt = match opening {
             Some(opening) => opening.abort_and_drain(DRAIN).await,
             None => Vec::new(),
         };
@@ -167,7 +167,7 @@ impl Ownership {
         if let Some(fenced_at) = progress.fenced_at.get() {
             self.parts.env.sleep_until(fenced_at.after(LEASE_AND_DRIFT)).await;
         }
-        self.propose_surrender(volume, owner, unsettled, cause).await
+        self.propose_surrender(volume, owner, in_doubt, cause).await
     }
 
     /// Gives the next epoch to the target of the volume's move, or to this node. The engine must have stopped.
@@ -175,7 +175,7 @@ impl Ownership {
         &self,
         volume: VolumeId,
         owner: Owner,
-        unsettled: Vec<ChunkAddress>,
+        in_doubt: Vec<ChunkAddress>,
         cause: Cause,
     ) -> bool {
         let may_surrender =
@@ -187,14 +187,14 @@ impl Ownership {
         let surrender = |to| Command::Surrender {
             volume,
             epoch: owner.epoch,
-            unsettled: unsettled.clone(),
+            in_doubt: in_doubt.clone(),
             to,
         };
         let reply = self
             .pass_on(volume, to.unwrap_or(self.parts.node), surrender)
             .await;
         if reply.is_ok() {
-            tracing::info!(%volume, epoch = %owner.epoch, chunks_in_doubt = unsettled.len(), "epoch surrendered");
+            tracing::info!(%volume, epoch = %owner.epoch, chunks_in_doubt = in_doubt.len(), "epoch surrendered");
             self.parts.observer.surrendered(volume);
         }
         self.is_over_after(volume, owner, reply).await

@@ -307,7 +307,7 @@ impl Ownership {
         if let Outcome::Failed(reason) = &mut outcome {
             reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
         }
-        let command = SalvageCommand::Answer {
+        let command = SalvageCommand::Complete {
             volume,
             epoch,
             number,

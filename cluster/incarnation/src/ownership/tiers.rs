@@ -58,9 +58,9 @@ pub(super) fn follow_pools(map: &ClusterMap, volume: &Volume, engine: &Engine) {
         map.pressure_on(volume, pool)
             .into_iter()
             .for_each(|pressure| engine.set_pressure(pressure));
-        engine.set_low_on_space(pool.tight);
+        engine.set_low_on_space(pool.is_low_on_space);
     }
     if let Some((pool, _)) = map.tier(volume, Tier::Fast) {
-        engine.set_fast_pressure(pool.pressure, pool.tight);
+        engine.set_fast_pressure(pool.pressure, pool.is_low_on_space);
     }
 }

@@ -279,7 +279,9 @@ impl Topology {
     pub(super) fn domain(&self, drive: &CatalogDrive, level: DomainLevel) -> Domain {
         let node = match &drive.home {
             _ if level == DomainLevel::Drive => None,
-            DriveHome::External { box_name, .. } => return Domain::Home(Home::Box(box_name.clone())),
+            DriveHome::External { target_name, .. } => {
+                return Domain::Home(Home::External(target_name.clone()));
+            }
             DriveHome::Node(id) => self.catalog.nodes.iter().find(|node| node.id == *id),
         };
         match node.filter(|node| node.name != UNKNOWN_NODE) {

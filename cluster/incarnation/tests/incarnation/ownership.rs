@@ -520,7 +520,7 @@ fn external_drive(number: u32) -> NewDrive {
             address: "127.0.0.9:4420".into(),
             subnqn: "nqn.2026-01.org.example:box".parse().expect("a valid NQN"),
             nsid: number,
-            box_name: "box".into(),
+            target_name: "box".into(),
         },
         ..new_drive(number)
     }

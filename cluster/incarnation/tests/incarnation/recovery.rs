@@ -360,7 +360,7 @@ impl Scene {
             volume: VOLUME,
             epoch,
             last_stripe: quiesced.last,
-            unsettled: quiesced.unsettled,
+            in_doubt: quiesced.in_doubt,
             to: NodeId(2),
         };
         self.service.apply(handover).unwrap();

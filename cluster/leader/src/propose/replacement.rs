@@ -29,7 +29,7 @@ pub fn propose_replacement(state: &ClusterState, request: &ReplacementRequest) -
         .ok_or(Refusal::NoSuchVolume(request.volume))?;
     let known = layout.replacements.iter().map(|granted| granted.replacement);
     if let Some(known) = known.into_iter().find(|known| known.request == request.request) {
-        // Granted before, and perhaps the last chunk: the answer is on record.
+        // Granted before, and perhaps the last chunk: the grant is committed.
         return Ok(grant(request, known.chunk.drive));
     }
     let band = &layout

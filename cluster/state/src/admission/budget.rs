@@ -54,7 +54,7 @@ impl Budget {
             let mib = u64::from(size.mib());
             *size <= wanted
                 && reserve.affords(mib, self.held_mib)
-                && self.space.free_reach_mib >= self.left_by_large_mib + reserve.band_mib * mib
+                && self.space.free_allocatable_mib >= self.left_by_large_mib + reserve.band_mib * mib
         };
         let mut sizes = Vec::from_iter(
             [ChunkSize::Mib64, ChunkSize::Mib8]
@@ -189,7 +189,7 @@ impl ClusterState {
                 .is_some_and(|drive| self.map.in_service(drive) && !drive.is_leaving());
             let live_bytes = ledger.volumes.usage.live_bytes;
             let can_finish =
-                live_bytes / MIB * 100 / FILL_ADMITTED + reserve.overhead_mib() <= ledger.reach_mib;
+                live_bytes / MIB * 100 / FILL_ADMITTED + reserve.overhead_mib() <= ledger.allocatable_mib;
             let kept_mib = if frees_source {
                 reserve.takeover_mib
             } else if can_finish || ledger.has_room(live_bytes, FILL_BY_COPIES, 0) {
@@ -204,7 +204,7 @@ impl ClusterState {
                 };
                 ledger.free_mib >= kept_mib + mib * ledger.width() || {
                     let columns = self.column_space_after(pool, ledger.limit, gained);
-                    ledger.reach(columns.into_iter().map(|(_, free)| free).collect())
+                    ledger.allocatable(columns.into_iter().map(|(_, free)| free).collect())
                         >= kept_mib.min(ledger.free_mib)
                 }
             };

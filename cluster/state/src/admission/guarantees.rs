@@ -88,7 +88,7 @@ impl ClusterState {
         let counted_bytes = (own.stored_bytes + own.guaranteed.bytes).saturating_add(bytes);
         // A client tries commands on a copy of the map, which has no figures. `has_room` lets any pool pass whose room is unknown.
         self.chunks.is_empty()
-            || ledger.reach_mib > 0
+            || ledger.allocatable_mib > 0
                 && usage.unknown == 0
                 && ledger.has_room(usage.live_bytes + usage.thin_open_bytes(), fill, wanted_mib)
                 && !(1..counted_bytes).contains(&pool.quota_bytes)

@@ -42,13 +42,13 @@ pub(crate) struct Reserve {
 }
 
 impl Reserve {
-    /// Computes the reserve for `volumes`, in a `pool` whose bands have up to `width` columns and can use `reach_mib`.
+    /// Computes the reserve for `volumes`, in a `pool` whose bands have up to `width` columns and can use `allocatable_mib`.
     pub(crate) fn new(
         map: &ClusterMap,
         pool: &Pool,
         volumes: &VolumeSums,
         width: u8,
-        reach_mib: u64,
+        allocatable_mib: u64,
     ) -> Self {
         let constants = &map.constants;
         let columns = |most: u8| -> u64 {
@@ -62,7 +62,7 @@ impl Reserve {
                 constants,
                 u64::from(width) * chunk_mib,
                 columns(width) * chunk_mib,
-                reach_mib,
+                allocatable_mib,
             );
         }
         let band_mib = u64::from(width);
@@ -73,10 +73,10 @@ impl Reserve {
         } else {
             1
         };
-        let maps_mib = reach_mib * map_factor / constants.map_divisor + volumes.served_maps_mib;
+        let maps_mib = allocatable_mib * map_factor / constants.map_divisor + volumes.served_maps_mib;
         // The band that was open when the owner died is among the open ones.
         let takeover_mib = (smallest_mib * (constants.takeover_bands_per_volume - 1) + band_mib)
-            .min(reach_mib / constants.takeover_max_divisor);
+            .min(allocatable_mib / constants.takeover_max_divisor);
         let least_mib = takeover_mib + maps_mib + (RELOCATION_BANDS * band_mib).max(takeover_mib / 4);
         let mut wished_mib = largest_mib * constants.internal_bands_per_volume + maps_mib;
         if map.has(OldFeature::SharedReserve) {
@@ -84,7 +84,7 @@ impl Reserve {
             let one_band_mib = (largest_mib + band_mib)
                 .saturating_sub(smallest_mib)
                 .min(band_mib * u64::from(ChunkSize::Mib64.mib()));
-            let running_mib = (RUNNING_BANDS * one_band_mib).max(reach_mib / RUNNING_DIVISOR);
+            let running_mib = (RUNNING_BANDS * one_band_mib).max(allocatable_mib / RUNNING_DIVISOR);
             wished_mib = wished_mib.min(takeover_mib + maps_mib + running_mib);
         }
         Self {
@@ -93,17 +93,17 @@ impl Reserve {
             largest_mib,
             takeover_mib,
             internal_mib: wished_mib
-                .min(reach_mib / constants.internal_max_divisor)
+                .min(allocatable_mib / constants.internal_max_divisor)
                 .max(least_mib),
             open_mib: (OPEN_BANDS * largest_mib)
-                .min(reach_mib / OPEN_DIVISOR)
+                .min(allocatable_mib / OPEN_DIVISOR)
                 .max(OPEN_BANDS * smallest_mib),
         }
     }
 
     /// Does [`Self::new`] for a zoned pool, in which one band of each volume takes `bands_mib`. Roots and page maps lie in its
     /// fast pool.
-    fn zoned(constants: &Constants, band_mib: u64, bands_mib: u64, reach_mib: u64) -> Self {
+    fn zoned(constants: &Constants, band_mib: u64, bands_mib: u64, allocatable_mib: u64) -> Self {
         let wished_mib = bands_mib * constants.internal_bands_per_volume;
         Self {
             band_mib,
@@ -111,7 +111,7 @@ impl Reserve {
             largest_mib: bands_mib,
             takeover_mib: band_mib,
             internal_mib: wished_mib
-                .min(reach_mib / constants.internal_max_divisor)
+                .min(allocatable_mib / constants.internal_max_divisor)
                 .max(RELOCATION_BANDS * band_mib),
             open_mib: OPEN_BANDS * bands_mib,
         }
@@ -139,14 +139,14 @@ pub(crate) struct Ledger {
     /// The fewest and the most columns of a band.
     widths: (u8, u8),
     /// What bands can use of the capacity, and of the free space.
-    pub(crate) reach_mib: u64,
+    pub(crate) allocatable_mib: u64,
     pub(crate) free_mib: u64,
     pub(crate) reserve: Reserve,
 }
 
 impl Ledger {
     /// Returns what bands can use of `space`, which has an entry for each column.
-    pub(crate) fn reach(&self, space: Vec<u64>) -> u64 {
+    pub(crate) fn allocatable(&self, space: Vec<u64>) -> u64 {
         granted_mib(space, self.widths.0, self.widths.1)
     }
 
@@ -162,7 +162,7 @@ impl Ledger {
 
     /// Returns the free space below which a pool is low on space.
     pub(crate) fn low_mib(&self, constants: &Constants) -> u64 {
-        (self.reserve.internal_mib / 2).max(self.reach_mib / constants.low_space_divisor)
+        (self.reserve.internal_mib / 2).max(self.allocatable_mib / constants.low_space_divisor)
     }
 
     /// Returns the part of [`Self::left_mib`] that is kept for hosts that have waited. Without it, a volume that frees
@@ -181,7 +181,7 @@ impl Ledger {
             usage.held_bytes,
         );
         let wanted_mib = self.reserve.overhead_mib() + usage.inbound_mib(fill) + extra_mib;
-        self.reach_mib == 0 || self.reach(room_in(&self.columns, live, fill)) > wanted_mib
+        self.allocatable_mib == 0 || self.allocatable(room_in(&self.columns, live, fill)) > wanted_mib
     }
 }
 
@@ -218,16 +218,16 @@ impl ClusterState {
             .max()
             .unwrap_or(0);
         let (capacities, free) = columns.iter().copied().unzip();
-        let reach_mib = granted_mib(capacities, narrowest, widest);
+        let allocatable_mib = granted_mib(capacities, narrowest, widest);
         let volumes = self.shared_volume_sums(pool);
         Ledger {
-            reserve: Reserve::new(&self.map, pool, &volumes, widest, reach_mib),
+            reserve: Reserve::new(&self.map, pool, &volumes, widest, allocatable_mib),
             free_mib: granted_mib(free, narrowest, widest),
             widths: (narrowest, widest),
             volumes,
             limit,
             columns,
-            reach_mib,
+            allocatable_mib,
         }
     }
 }

@@ -34,37 +34,40 @@ impl ClusterState {
     pub(crate) fn update_pressure(&mut self) {
         let changed = Vec::from_iter(self.map.pools.values().filter_map(|pool| {
             let next = self.next_pressure(pool);
-            (next != (pool.tight, pool.pressure, pool.guaranteed_admission)).then_some((pool.id, next))
+            (next != (pool.is_low_on_space, pool.pressure, pool.guaranteed_admission))
+                .then_some((pool.id, next))
         }));
         for (id, next) in changed {
             self.map
                 .pools
                 .entry(id)
-                .and_modify(|pool| (pool.tight, pool.pressure, pool.guaranteed_admission) = next);
+                .and_modify(|pool| (pool.is_low_on_space, pool.pressure, pool.guaranteed_admission) = next);
             self.map_changed();
             self.update_sums();
         }
     }
 
-    /// Returns [`Pool::tight`], [`Pool::pressure`] and [`Pool::guaranteed_admission`].
+    /// Returns [`Pool::is_low_on_space`], [`Pool::pressure`] and [`Pool::guaranteed_admission`].
     fn next_pressure(&self, pool: &Pool) -> (bool, Pressure, Admission) {
         let constants = &self.map.constants;
         let Some(old) = self.map.pressure(pool) else {
-            let is_low_on_space = self.pool_space(pool).is_low(pool.tight, constants);
+            let is_low_on_space = self.pool_space(pool).is_low(pool.is_low_on_space, constants);
             return (is_low_on_space, pool.pressure, Admission::Open);
         };
         let ledger = self.ledger(pool);
         let is_below = |mib: u64, was: bool| {
-            ledger.reach_mib > 0 && ledger.left_mib() < if was { mib * 3 / 2 } else { mib }
+            ledger.allocatable_mib > 0 && ledger.left_mib() < if was { mib * 3 / 2 } else { mib }
         };
         let low_mib = ledger.low_mib(constants);
         let short_mib = (low_mib / 3).max(ledger.margin_mib(constants) + 2 * ledger.reserve.band_mib);
         let is_short = is_below(short_mib, old.is_short);
-        let is_low_on_space =
-            is_short || old.stall != Stall::None || is_below(low_mib.max(2 * short_mib), pool.tight);
+        let is_low_on_space = is_short
+            || old.stall != Stall::None
+            || is_below(low_mib.max(2 * short_mib), pool.is_low_on_space);
         let collect_percent = if is_short {
             price(&ledger, old.collect_percent.into())
-        } else if is_low_on_space || is_below(ledger.reach_mib / CHEAP_DIVISOR, old.collect_percent > 0) {
+        } else if is_low_on_space || is_below(ledger.allocatable_mib / CHEAP_DIVISOR, old.collect_percent > 0)
+        {
             CHEAP_PERCENT
         } else {
             0

@@ -322,7 +322,7 @@ fn a_takeover_lacks_space_while_the_pool_has_no_band() {
     assert!(lacks_space(&pool));
     let band = *pool.0.state.layouts[&other].bands.keys().last().unwrap();
     let record = pool.0.state.layout_mut(other).bands.get_mut(&band).unwrap();
-    record.settled = true;
+    record.drained = true;
     pool.0.state.free_band(other, band, &[]);
     pool.0.state.update_sums();
     assert!(!lacks_space(&pool));

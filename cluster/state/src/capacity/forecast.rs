@@ -85,8 +85,8 @@ impl<'a> Forecast<'a> {
     fn capacity(&self, pool: &Pool, geometry: Geometry, lost: &BTreeSet<DriveId>) -> Option<u64> {
         let columns = self.columns(pool, geometry, lost);
         let width = columns.len().min(geometry.n().into()) as u8;
-        let reach_mib = granted_mib(columns.clone(), geometry.m + 1, width);
-        let reserve = Reserve::new(self.map, pool, &self.volumes, width, reach_mib);
+        let allocatable_mib = granted_mib(columns.clone(), geometry.m + 1, width);
+        let reserve = Reserve::new(self.map, pool, &self.volumes, width, allocatable_mib);
         (width > geometry.m).then(|| stated_bytes(columns, reserve.overhead_mib(), geometry))
     }
 

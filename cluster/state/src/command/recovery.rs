@@ -302,7 +302,8 @@ pub enum SalvageCommand {
         powered_off: Option<NodeId>,
     },
     /// The owner reports the outcome of a request.
-    Answer {
+    #[serde(rename = "Answer")]
+    Complete {
         /// The volume.
         volume: VolumeId,
         /// The owner's epoch.

@@ -135,7 +135,7 @@ impl Command {
             | Self::AddDrive(_) | Self::SetDriveState { .. }
             | Self::BeginTakeover { .. } | Self::RequestMove { to: None, .. } | Self::Handover { .. } | Self::Surrender { .. }
             | Self::Shutdown(Shutdown::Resume { decided_on: Some(_) })
-            | Self::Salvage(Salvage::Answer { .. } | Salvage::RecordLoss { .. })
+            | Self::Salvage(Salvage::Complete { .. } | Salvage::RecordLoss { .. })
             | Self::Recovery(Recovery::CheckMarks(_))
             | Self::Fitness(Fitness::SetUnreachable { .. } | Fitness::ClearPenalty { .. } | Fitness::AnnounceStop { .. })
             | Self::Drive(

@@ -355,7 +355,7 @@ mod tests {
                 powered_off: None,
             }));
             assert!(waits(&cluster));
-            cluster.accept(Command::Salvage(SalvageCommand::Answer {
+            cluster.accept(Command::Salvage(SalvageCommand::Complete {
                 volume,
                 epoch: found.epoch,
                 number: 2,

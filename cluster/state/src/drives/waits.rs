@@ -159,7 +159,7 @@ pub(crate) fn only_a_salvage_ends_a_wait(before: &ClusterState, after: &ClusterS
         !awaited.is_empty()
             && after.map.volumes.get(&old.id).is_some_and(|new| {
                 new.phase == old.phase
-                    && new.salvage.answered == old.salvage.answered
+                    && new.salvage.completed == old.salvage.completed
                     && facts(before) == facts(after)
                     && before.bands_of_volume(old.id).eq(after.bands_of_volume(old.id))
                     && !awaited.is_subset(&after.awaited_drives(new, &missing))

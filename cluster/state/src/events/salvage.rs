@@ -21,8 +21,8 @@ pub(super) fn change(
         return Some(("salvage_started", predicate));
     }
     let lost_bytes = |state: &SalvageState| state.loss.as_ref().map_or(0, |loss| loss.lost_bytes);
-    let answered = new.answered.as_ref();
-    match answered.filter(|(request, _)| !request.dry_run && old.answered != new.answered) {
+    let completed = new.completed.as_ref();
+    match completed.filter(|(request, _)| !request.dry_run && old.completed != new.completed) {
         Some((_, Outcome::Done(loss))) => {
             let mut predicate = format!("was salvaged; {} of it is lost", format_bytes(loss.lost_bytes));
             if loss.recent_writes_may_be_missing {

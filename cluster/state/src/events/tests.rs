@@ -53,7 +53,7 @@ fn hand_over(cluster: &mut Checked, to: u32) -> Vec<Event> {
         volume: VOLUME,
         epoch: cluster.state.map.volumes[&VOLUME].epoch,
         last_stripe: StripeNumber(1),
-        unsettled: Vec::new(),
+        in_doubt: Vec::new(),
         to: NodeId(to),
     };
     record(cluster, Stamp::default(), command)

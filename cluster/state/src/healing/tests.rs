@@ -178,7 +178,7 @@ fn a_new_geometry_starts_with_the_next_epoch() {
         volume,
         epoch: Epoch(1),
         last_stripe: StripeNumber(9),
-        unsettled: Vec::new(),
+        in_doubt: Vec::new(),
         to: NodeId(1),
     });
     let found = &cluster.state.map.volumes[&volume];
@@ -286,7 +286,7 @@ fn only_an_empty_pool_is_deleted() {
     cluster.accept(Command::FinishDelete {
         volume,
         epoch: Epoch(1),
-        unsettled: None,
+        in_doubt: None,
     });
     assert_eq!(cluster.accept(Command::DeletePool { pool }), Reply::Applied);
     assert_eq!(cluster.accept(Command::DeletePool { pool }), Reply::Unchanged);

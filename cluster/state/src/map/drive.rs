@@ -132,7 +132,8 @@ pub enum DriveHome {
         /// Namespace identifier (NSID).
         nsid: u32,
         /// The name of the failure domain, which the drives of one external target share.
-        box_name: String,
+        #[serde(rename = "box_name")]
+        target_name: String,
     },
 }
 

@@ -42,7 +42,8 @@ pub struct Pool {
     pub fast_pool: Option<FastPool>,
     /// Whether the pool is low on space for host writes. Every owner then compacts ahead of need, for the benefit of all
     /// volumes.
-    pub tight: bool,
+    #[serde(rename = "tight")]
+    pub is_low_on_space: bool,
     /// For how long a deleted volume stays in the trash, in seconds. Level 5.
     #[serde(default, skip_serializing_if = "is_default")]
     pub trash_seconds: u64,

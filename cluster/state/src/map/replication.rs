@@ -114,8 +114,9 @@ pub struct Replica {
     pub final_point: Option<PointId>,
     /// Counts the cycles that operators have requested.
     pub requested: u64,
-    /// The last request that the recovery point has answered.
-    pub answered: u64,
+    /// The last request that the recovery point has completed.
+    #[serde(rename = "answered")]
+    pub completed: u64,
     /// The last request before an attempt that has failed.
     pub failed: u64,
     /// The next cycle copies all data, and not only the differences.

@@ -19,7 +19,8 @@ pub struct SalvageState {
     /// The request whose outcome the owner has not reported yet.
     pub pending: Option<SalvageRequest>,
     /// The last finished request, and its outcome.
-    pub answered: Option<(SalvageRequest, Outcome)>,
+    #[serde(rename = "answered")]
+    pub completed: Option<(SalvageRequest, Outcome)>,
     /// The volume's current loss, as the owner last counted it. `None` if the volume was never salvaged.
     pub loss: Option<Loss>,
     /// The drives for which the volume no longer waits, although other drives are outdated. Level 9.

@@ -285,8 +285,8 @@ impl ClusterState {
         for band in bands {
             let record = BandRecord {
                 writer: IncarnationId(0),
-                settled: true,
-                unsettled: BTreeSet::new(),
+                drained: true,
+                in_doubt: BTreeSet::new(),
                 replaced: BTreeMap::new(),
                 aborted: Vec::new(),
                 band,

@@ -125,7 +125,7 @@ impl Checked {
             volume,
             epoch: self.state.map.volumes[&volume].epoch,
             last_stripe: StripeNumber(1),
-            unsettled: Vec::new(),
+            in_doubt: Vec::new(),
             to: NodeId(1),
         });
         self.finish_opening(volume);

@@ -44,7 +44,7 @@ impl Catalog {
             registrants_max: drive.registrants_max,
         });
         let pools = map.pools.values().map(|pool| Pool {
-            tight: false,
+            is_low_on_space: false,
             pressure: Default::default(),
             guaranteed_admission: Default::default(),
             ..pool.clone()

@@ -293,8 +293,8 @@ impl ClusterState {
         let record = BandRecord {
             band: Band { version: 0, ..band },
             writer: FORMER_WRITER,
-            settled: true,
-            unsettled: BTreeSet::new(),
+            drained: true,
+            in_doubt: BTreeSet::new(),
             replaced: BTreeMap::new(),
             aborted: Vec::new(),
         };

@@ -52,9 +52,10 @@ pub enum Symptom {
     Refused,
     /// The connection times out, or there is no route.
     NoConnection,
-    /// The connection is accepted, and no agent answers on it.
-    NoAnswer,
-    /// A short message is answered, and a long one is not.
+    /// The connection is accepted, and no agent responds on it.
+    #[serde(rename = "NoAnswer")]
+    NoReply,
+    /// A short message gets a reply, and a long one is not.
     LargeFramesLost,
 }
 
@@ -73,7 +74,7 @@ impl fmt::Display for Symptom {
         f.write_str(match self {
             Self::Refused => "connections are refused",
             Self::NoConnection => "connections get no reply",
-            Self::NoAnswer => "connections open, but no agent answers",
+            Self::NoReply => "connections open, but no agent answers",
             Self::LargeFramesLost => "large frames are lost, small ones pass; check the MTU",
         })
     }
@@ -92,7 +93,7 @@ impl LinkFault {
             Symptom::NoConnection => {
                 format!("check the cables, the routes and the firewalls on the way to {address}")
             }
-            Symptom::NoAnswer => format!(
+            Symptom::NoReply => format!(
                 "the agent on {node} hangs, or another program or a proxy has {address}; read the agent's log, and restart \
                  the agent if it hangs"
             ),

@@ -176,7 +176,7 @@ impl Checked {
             volume: VOLUME,
             epoch: request.epoch,
             replacement,
-            settled: true,
+            drained: true,
         });
         Ok(self.last_spread())
     }
@@ -200,7 +200,7 @@ impl Checked {
 }
 
 #[test]
-fn three_servers_keep_two_shards_each_while_one_is_away() {
+fn three_servers_keep_two_shards_each_while_one_is_offline() {
     for (domain, shards) in [(DomainLevel::Drive, 1), (DomainLevel::Node, 2)] {
         let mut cluster = serving(&[4, 4, 4], geometry(4, 2), domain, shards);
         assert_eq!(cluster.last_spread(), [2, 2, 2]);
@@ -331,7 +331,7 @@ fn a_rule_or_a_drain_that_does_not_fit_is_refused() {
                 ..
             })
         ));
-        assert_eq!(cluster.state.pool_space(cluster.pool()).reach_mib, 6 * 64);
+        assert_eq!(cluster.state.pool_space(cluster.pool()).allocatable_mib, 6 * 64);
     }
 }
 

@@ -115,13 +115,13 @@ fn repeated_commands_change_nothing_and_only_a_real_salvage_has_events() {
     let (mut cluster, volume) = blocked_takeover();
     mark_out(&mut cluster, &LOST, Origin::Operator);
     let epoch = Epoch(2);
-    let answer = |number| {
+    let reply = |number| {
         let loss = Loss {
             lost_bytes: 4096,
             ..Loss::default()
         };
         let outcome = Outcome::Done(loss);
-        Command::Salvage(SalvageCommand::Answer {
+        Command::Salvage(SalvageCommand::Complete {
             volume,
             epoch,
             number,
@@ -132,9 +132,9 @@ fn repeated_commands_change_nothing_and_only_a_real_salvage_has_events() {
     let rewritten = Command::Salvage(SalvageCommand::RecordLoss { volume, epoch, loss });
     let commands = [
         preview(volume, 1),
-        answer(1),
+        reply(1),
         start(volume, 2, &LOST, Some(1)),
-        answer(2),
+        reply(2),
         rewritten,
     ];
     for (index, command) in commands.iter().enumerate() {
@@ -215,7 +215,7 @@ fn a_salvage_that_loses_only_the_log_marks_no_snapshot() {
             lost_bytes,
             ..Loss::default()
         };
-        cluster.accept(Command::Salvage(SalvageCommand::Answer {
+        cluster.accept(Command::Salvage(SalvageCommand::Complete {
             volume,
             epoch,
             number: 1,

@@ -195,7 +195,7 @@ fn the_secrets_of_a_target_go_with_its_last_drive() {
                 address: "box:4420".into(),
                 subnqn: subnqn.clone(),
                 nsid,
-                box_name: "box".into(),
+                target_name: "box".into(),
             },
             class: DriveClass::Tlc,
             start_mib: 1,

@@ -85,7 +85,7 @@ impl ClusterMap {
             | Command::ConfirmWithdrawal { volume, epoch, .. }
             | Command::RecordScrub { volume, epoch, .. }
             | Command::Salvage(
-                SalvageCommand::Answer { volume, epoch, .. }
+                SalvageCommand::Complete { volume, epoch, .. }
                 | SalvageCommand::RecordLoss { volume, epoch, .. },
             ) => owns(volume, epoch),
             // An owner starts a pass when a read has met damage that cannot be repaired.

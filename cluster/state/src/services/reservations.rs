@@ -1,5 +1,5 @@
 //! The NVMe reservations that hosts hold on a volume. Its owner applies the rules, and commits each result here before it
-//! answers (`docs/design/shared-volumes.md`).
+//! responds (`docs/design/shared-volumes.md`).
 
 use weft_proto::id::VolumeId;
 use weft_proto::nvme::reservation::table::{Notice, ReservationTable};

@@ -571,7 +571,7 @@ fn compression_comes_from_the_pool_and_raises_its_reserve_for_good() {
     cluster.accept(Command::CreateVolume(wanted));
     let map_reserve_mib = |cluster: &Checked| {
         let space = cluster.state.pool_space(&cluster.state.map.pools[&pool]);
-        space.internal_reserve_mib * 1000 / space.reach_mib
+        space.internal_reserve_mib * 1000 / space.allocatable_mib
     };
     assert_eq!(map_reserve_mib(&cluster), 6);
     let volume = cluster.volume("inherits");

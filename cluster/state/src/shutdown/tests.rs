@@ -19,7 +19,7 @@ fn shut_down() -> (Led, VolumeId) {
         volume,
         epoch: led.cluster.state.map.volumes[&volume].epoch,
         last_stripe: StripeNumber(9),
-        unsettled: Vec::new(),
+        in_doubt: Vec::new(),
         to: NodeId(3),
     });
     (led, volume)

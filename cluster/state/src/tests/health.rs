@@ -289,7 +289,7 @@ fn the_advice_for_a_link_fits_its_symptom() {
             Symptom::NoConnection,
             "check the cables, the routes and the firewalls",
         ),
-        (Symptom::NoAnswer, "the agent on node-3 hangs"),
+        (Symptom::NoReply, "the agent on node-3 hangs"),
         (Symptom::LargeFramesLost, "set one MTU"),
     ] {
         let mut cluster = Cluster::roomy();

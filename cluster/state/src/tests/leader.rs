@@ -249,7 +249,7 @@ fn death_of_stalled_agent(resumes: u64, kernel_ends: u64) -> Option<u64> {
 }
 
 #[test]
-fn a_stalled_agent_gets_the_stall_timeout_only_while_its_kernel_answers() {
+fn a_stalled_agent_gets_the_stall_timeout_only_while_its_kernel_responds() {
     const NEVER: u64 = u64::MAX;
     assert_eq!(death_of_stalled_agent(3000, NEVER), None);
     assert_eq!(death_of_stalled_agent(6000, NEVER), Some(4010));
@@ -262,10 +262,10 @@ fn a_stalled_agent_gets_the_stall_timeout_only_while_its_kernel_answers() {
 }
 
 #[test]
-fn an_accepted_probe_does_not_excuse_an_agent_whose_raft_member_answers() {
+fn an_accepted_probe_does_not_excuse_an_agent_whose_raft_member_responds() {
     let map = map(2);
     let mut core = settled(&map, ms(0));
-    core.set_answering([NodeId(2)].into());
+    core.set_responsive([NodeId(2)].into());
     core.heartbeat(ms(900), IncarnationId(1));
     assert_eq!(core.decide(ms(500), &map).probes.len(), 1);
     core.accepted(IncarnationId(2));
@@ -290,12 +290,12 @@ fn a_stalled_agent_gets_no_volume() {
     );
 }
 
-/// Runs the leader n1 of three nodes, whose Raft members all answer. Each agent sends heartbeats while `beats` says so.
+/// Runs the leader n1 of three nodes, whose Raft members all respond. Each agent sends heartbeats while `beats` says so.
 /// Returns the times of its resignations, and of the first declaration of each death.
-fn with_answering_members(beats: fn(u64, u64) -> bool) -> (Vec<u64>, BTreeMap<u64, u64>) {
+fn with_responsive_members(beats: fn(u64, u64) -> bool) -> (Vec<u64>, BTreeMap<u64, u64>) {
     let map = map(3);
     let mut core = settled(&map, ms(0));
-    core.set_answering([NodeId(2), NodeId(3)].into());
+    core.set_responsive([NodeId(2), NodeId(3)].into());
     let mut resignations = Vec::new();
     let mut deaths = BTreeMap::new();
     for now in (0..6000).step_by(100) {
@@ -312,15 +312,16 @@ fn with_answering_members(beats: fn(u64, u64) -> bool) -> (Vec<u64>, BTreeMap<u6
 }
 
 #[test]
-fn a_leader_that_most_answering_nodes_cannot_reach_resigns_before_it_declares_any_dead() {
-    let (resignations, deaths) = with_answering_members(|agent, now| agent == 1 || agent == 3 && now <= 1000);
+fn a_leader_that_most_responsive_nodes_cannot_reach_resigns_before_it_declares_any_dead() {
+    let (resignations, deaths) =
+        with_responsive_members(|agent, now| agent == 1 || agent == 3 && now <= 1000);
     assert_eq!(resignations, [2100]);
     assert_eq!(deaths, [(2, 3500), (3, 3500)].into(), "if it still leads then");
 }
 
 #[test]
-fn one_silent_node_that_answers_is_dead_although_new_connections_carry_heartbeats() {
-    let (resignations, deaths) = with_answering_members(|agent, now| agent != 2 || now % 1500 == 0);
+fn one_silent_node_that_responds_is_dead_although_new_connections_carry_heartbeats() {
+    let (resignations, deaths) = with_responsive_members(|agent, now| agent != 2 || now % 1500 == 0);
     assert_eq!((resignations, deaths), (vec![], [(2, 2500)].into()));
 }
 
@@ -492,7 +493,7 @@ fn a_dead_owners_deletion_is_finished_for_it() {
         Some(Command::FinishDelete {
             volume: deleted,
             epoch: Epoch(1),
-            unsettled: None,
+            in_doubt: None,
         })
     );
 }
@@ -513,7 +514,7 @@ fn only_the_heartbeat_of_a_missing_incarnation_is_news() {
     assert!(!core.heartbeat(ms(320), IncarnationId(1)));
 }
 
-/// Asks the core only when it says that it is due, and answers when it first declared somebody dead.
+/// Asks the core only when it says that it is due, and returns when it first declared somebody dead.
 fn first_death(core: &mut LeaderCore, map: &ClusterMap, from: Duration) -> Duration {
     let mut now = from;
     for _ in 0..1000 {

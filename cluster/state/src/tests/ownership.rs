@@ -178,7 +178,7 @@ fn every_command_of_a_replaced_owner_is_stale() {
             volume,
             epoch: Epoch(1),
             last_stripe: StripeNumber(9),
-            unsettled: vec![],
+            in_doubt: vec![],
             to: NodeId(3),
         },
     ];
@@ -201,9 +201,9 @@ fn a_dead_owner_cannot_publish_even_before_it_is_replaced() {
 }
 
 #[test]
-fn a_hand_over_recovers_nothing_and_settles_what_was_written() {
-    let (mut cluster, volume, settled) = Checked::serving();
-    let unsettled = cluster.band(volume);
+fn a_hand_over_recovers_nothing_and_drains_what_was_written() {
+    let (mut cluster, volume, drained) = Checked::serving();
+    let in_doubt = cluster.band(volume);
     cluster.accept(Command::RequestMove {
         volume,
         to: Some(NodeId(2)),
@@ -212,7 +212,7 @@ fn a_hand_over_recovers_nothing_and_settles_what_was_written() {
         volume,
         epoch: Epoch(1),
         last_stripe: StripeNumber(40),
-        unsettled: vec![unsettled.columns[1]],
+        in_doubt: vec![in_doubt.columns[1]],
         to: NodeId(2),
     };
     assert_eq!(cluster.accept(handover.clone()), Reply::Epoch(Epoch(2)));
@@ -227,7 +227,7 @@ fn a_hand_over_recovers_nothing_and_settles_what_was_written() {
     assert_eq!(grant.ended, vec![(Epoch(1), StripeNumber(40))]);
 
     let band = cluster.band(volume);
-    let update = cluster.root(volume, band.id, &[settled.id, unsettled.id]);
+    let update = cluster.root(volume, band.id, &[drained.id, in_doubt.id]);
     cluster.accept(Command::FinishTakeover {
         update,
         recovered: None,
@@ -241,23 +241,23 @@ fn a_hand_over_recovers_nothing_and_settles_what_was_written() {
         .map(|chunks| chunks.quarantined_mib())
         .sum();
     assert_eq!(quarantined, 1);
-    cluster.fence(IncarnationId(1), &[unsettled.columns[1].drive.0]);
+    cluster.fence(IncarnationId(1), &[in_doubt.columns[1].drive.0]);
     let chunks = cluster.state.chunks.values();
     assert_eq!(chunks.map(|chunks| chunks.quarantined_mib()).sum::<u64>(), 0);
 }
 
 /// The same process, but another engine: it cannot say whether what its predecessor left under way has ended.
 #[test]
-fn an_owner_that_gets_a_volume_back_does_not_settle_what_it_left_under_way() {
-    let (mut cluster, volume, unsettled) = Checked::serving();
-    let handover = |epoch, unsettled, to| Command::Handover {
+fn an_owner_that_gets_a_volume_back_does_not_drain_what_it_left_under_way() {
+    let (mut cluster, volume, in_doubt) = Checked::serving();
+    let handover = |epoch, in_doubt, to| Command::Handover {
         volume,
         epoch,
         last_stripe: StripeNumber(40),
-        unsettled,
+        in_doubt,
         to: NodeId(to),
     };
-    cluster.accept(handover(Epoch(1), vec![unsettled.columns[0]], 2));
+    cluster.accept(handover(Epoch(1), vec![in_doubt.columns[0]], 2));
     let band = cluster.band(volume);
     let update = cluster.root(volume, band.id, &[]);
     cluster.accept(Command::FinishTakeover {
@@ -267,7 +267,7 @@ fn an_owner_that_gets_a_volume_back_does_not_settle_what_it_left_under_way() {
     });
     cluster.accept(handover(Epoch(2), vec![], 1));
     let band = cluster.band(volume);
-    let update = cluster.root(volume, band.id, &[unsettled.id]);
+    let update = cluster.root(volume, band.id, &[in_doubt.id]);
     cluster.accept(Command::FinishTakeover {
         update,
         recovered: None,
@@ -285,7 +285,7 @@ fn a_target_that_dies_after_a_hand_over_leaves_nothing_to_recover() {
         volume,
         epoch: Epoch(1),
         last_stripe: StripeNumber(3),
-        unsettled: vec![],
+        in_doubt: vec![],
         to: NodeId(2),
     });
     cluster.accept(Command::MarkDead {
@@ -299,7 +299,7 @@ fn a_target_that_dies_after_a_hand_over_leaves_nothing_to_recover() {
 }
 
 #[test]
-fn a_repeated_takeover_is_answered_with_the_same_epoch() {
+fn a_repeated_takeover_gets_the_same_epoch() {
     let mut cluster = Checked::cluster(3, 256, geometry(1, 1));
     let volume = cluster.volume("v");
     let begin = Command::BeginTakeover {

@@ -80,7 +80,7 @@ fn what_is_proposed_is_granted() {
     assert!(bands.iter().all(|band| band.geometry == geometry(4, 2)));
 }
 
-/// Its answer may have been lost with the leader that gave it.
+/// Its reply may have been lost with the leader that gave it.
 #[test]
 fn a_repeated_request_gets_its_bands_although_they_took_the_last_space() {
     let mut cluster = Checked::cluster(2, 64, geometry(1, 1));
@@ -181,7 +181,7 @@ fn a_column_is_rebuilt_on_another_drive_apart_from_the_others() {
         !taken(granted.chunk.drive),
         "the fifth node's drive, not the lost one"
     );
-    // Asked for again when that node is down: the answer is on record.
+    // Asked for again when that node is down: the grant is committed.
     let home = cluster.state.map.nodes[&weft_proto::id::NodeId(5)]
         .incarnation
         .unwrap();

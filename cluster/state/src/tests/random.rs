@@ -241,7 +241,7 @@ fn draw(random: &mut Seeded, state: &ClusterState, step: u64) -> Command {
                     .copied()
                     .filter(|other| *other != band && random.one_in(2))
                     .collect(),
-                unsettled: some_chunks(random),
+                in_doubt: some_chunks(random),
                 usage: None,
                 coverage: Default::default(),
             };
@@ -258,7 +258,7 @@ fn draw(random: &mut Seeded, state: &ClusterState, step: u64) -> Command {
             volume,
             epoch,
             last_stripe: StripeNumber(step),
-            unsettled: some_chunks(random),
+            in_doubt: some_chunks(random),
             to: node,
         },
         24..=29 => rebuild(random, state, volume, epoch, some_band, step),
@@ -267,7 +267,7 @@ fn draw(random: &mut Seeded, state: &ClusterState, step: u64) -> Command {
             1 => Command::FinishDelete {
                 volume,
                 epoch,
-                unsettled: random.one_in(2).then(|| some_chunks(random)),
+                in_doubt: random.one_in(2).then(|| some_chunks(random)),
             },
             _ => Command::RequestMove {
                 volume,
@@ -346,7 +346,7 @@ fn rebuild(
                 .collect()
         })
         .unwrap_or_default();
-    let settled = random.one_in(2);
+    let drained = random.one_in(2);
     if !granted.is_empty() && !random.one_in(3) {
         let replacement = granted[random.below(granted.len() as u64) as usize];
         return if random.one_in(4) {
@@ -354,14 +354,14 @@ fn rebuild(
                 volume,
                 epoch,
                 replacement,
-                settled,
+                drained,
             }
         } else {
             Command::InstallReplacement {
                 volume,
                 epoch,
                 replacement,
-                settled,
+                drained,
             }
         };
     }

@@ -50,17 +50,17 @@ impl Checked {
         }
     }
 
-    fn install(&self, volume: VolumeId, replacement: Replacement, settled: bool) -> Command {
+    fn install(&self, volume: VolumeId, replacement: Replacement, drained: bool) -> Command {
         Command::InstallReplacement {
             volume,
             epoch: self.state.map.volumes[&volume].epoch,
             replacement,
-            settled,
+            drained,
         }
     }
 
-    fn installed(&mut self, volume: VolumeId, replacement: Replacement, settled: bool) -> Band {
-        let command = self.install(volume, replacement, settled);
+    fn installed(&mut self, volume: VolumeId, replacement: Replacement, drained: bool) -> Band {
+        let command = self.install(volume, replacement, drained);
         match self.accept(command) {
             Reply::Band(band) => band,
             reply => panic!("{reply:?}"),
@@ -122,7 +122,7 @@ fn a_successor_cannot_say_that_a_former_owners_writes_have_ended() {
 }
 
 #[test]
-fn repeated_commands_are_answered_as_the_first_were() {
+fn repeated_commands_get_the_replies_of_the_first() {
     let (mut cluster, volume, band) = serving();
     let ask = cluster.ask(volume, 7, &band, 1, 3);
     let first = cluster.accept(ask.clone());
@@ -148,7 +148,7 @@ fn repeated_commands_are_answered_as_the_first_were() {
         volume,
         epoch: Epoch(1),
         replacement: fresh,
-        settled: true,
+        drained: true,
     };
     assert_eq!(cluster.accept(back), Reply::Unchanged, "it is the band's by now");
     assert_eq!(cluster.state, before);
@@ -231,16 +231,16 @@ fn each_attempt_takes_a_fresh_chunk_and_the_one_before_it_waits_for_its_writer()
 #[test]
 fn a_returned_chunk_is_free_if_its_writes_have_ended_and_waits_otherwise() {
     let (mut cluster, volume, band) = serving();
-    for (request, settled) in [(7, true), (8, false)] {
+    for (request, drained) in [(7, true), (8, false)] {
         let fresh = cluster.replacement(volume, request, &band, 1, 3);
         let back = Command::ReturnReplacement {
             volume,
             epoch: Epoch(1),
             replacement: fresh,
-            settled,
+            drained,
         };
         assert_eq!(cluster.accept(back.clone()), Reply::Applied);
-        assert_eq!(cluster.is_free(fresh.chunk, &band), settled);
+        assert_eq!(cluster.is_free(fresh.chunk, &band), drained);
         assert_eq!(cluster.accept(back), Reply::Unchanged);
     }
 }
@@ -267,7 +267,7 @@ fn what_was_not_installed_waits_for_its_writer_when_the_volume_moves() {
         volume,
         epoch: Epoch(1),
         last_stripe: StripeNumber(9),
-        unsettled: vec![],
+        in_doubt: vec![],
         to: NodeId(2),
     });
     assert_eq!(cluster.waits_for(fresh.chunk), Some(IncarnationId(1)));
@@ -284,7 +284,7 @@ fn what_was_not_installed_is_free_when_the_volume_is_gone_and_its_writer_fenced(
     cluster.accept(Command::FinishDelete {
         volume,
         epoch: Epoch(1),
-        unsettled: Some(vec![]),
+        in_doubt: Some(vec![]),
     });
     assert!(cluster.is_free(band.columns[1], &band));
     assert_eq!(cluster.waits_for(fresh.chunk), Some(IncarnationId(1)));

@@ -289,7 +289,7 @@ fn an_external_drive_without_room_is_left_to_those_that_have_a_place() {
         address: "box:4420".into(),
         subnqn,
         nsid: 1,
-        box_name: "box".into(),
+        target_name: "box".into(),
     };
     cluster.accept(Command::AddDrive(NewDrive {
         uuid: DriveUuid([99; 16]),

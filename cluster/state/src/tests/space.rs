@@ -12,7 +12,7 @@ use crate::map::{DriveHome, DriveState};
 use crate::{Command, Level, Refusal, Reply};
 
 #[test]
-fn a_repeated_request_is_answered_with_the_same_bands() {
+fn a_repeated_request_gets_the_same_bands() {
     let (mut cluster, volume, _) = Checked::serving();
     let command = Command::GrantBands {
         volume,
@@ -65,7 +65,7 @@ fn a_narrow_volume_of_a_wide_pool_is_granted_bands_on_what_is_left() {
 /// What is left on a few large drives is no reserve for those who need more of them.
 #[test]
 fn a_narrow_volume_does_not_make_others_lose_their_reserve() {
-    let reach = |volumes: &[Geometry]| {
+    let allocatable = |volumes: &[Geometry]| {
         let mut cluster = Checked::cluster(6, 64, geometry(4, 2));
         for node in 1..=2 {
             cluster.accept(Command::AddDrive(NewDrive {
@@ -89,11 +89,11 @@ fn a_narrow_volume_does_not_make_others_lose_their_reserve() {
         cluster
             .state
             .pool_space(&cluster.state.map.pools[&PoolId(1)])
-            .free_reach_mib
+            .free_allocatable_mib
     };
-    assert_eq!(reach(&[geometry(4, 2)]), 6 * 64);
-    assert_eq!(reach(&[geometry(4, 2), geometry(2, 1)]), 6 * 64);
-    assert_eq!(reach(&[geometry(2, 1)]), 6 * 64 + 2 * 512);
+    assert_eq!(allocatable(&[geometry(4, 2)]), 6 * 64);
+    assert_eq!(allocatable(&[geometry(4, 2), geometry(2, 1)]), 6 * 64);
+    assert_eq!(allocatable(&[geometry(2, 1)]), 6 * 64 + 2 * 512);
 }
 
 /// Its shards lie on more drives than a band of the pool's own geometry has.
@@ -102,12 +102,12 @@ fn a_wide_volume_of_a_narrow_pool_does_not_take_everybodys_space() {
     let mut cluster = Checked::cluster(6, 256, geometry(1, 1));
     let space = |cluster: &Checked| cluster.state.pool_space(&cluster.state.map.pools[&PoolId(1)]);
     cluster.accept(Command::CreateVolume(new_volume("narrow")));
-    let before = space(&cluster).free_reach_mib;
+    let before = space(&cluster).free_allocatable_mib;
     cluster.accept(Command::CreateVolume(NewVolume {
         geometry: Some(geometry(4, 2)),
         ..new_volume("wide")
     }));
-    assert_eq!(space(&cluster).free_reach_mib, before);
+    assert_eq!(space(&cluster).free_allocatable_mib, before);
 }
 
 #[test]
@@ -192,7 +192,7 @@ fn below_level_7_host_writes_leave_the_reserve_and_the_engine_may_use_it() {
     ));
 }
 
-/// Found by the simulator with drives of 12 MiB (seed 1010): a server was away while hosts wrote, the others were
+/// Found by the simulator with drives of 12 MiB (seed 1010): a server was offline while hosts wrote, the others were
 /// filled, and what was free lay where the engines' own bands could not use it.
 #[test]
 fn hosts_leave_a_reserve_that_bands_can_reach() {
@@ -236,7 +236,7 @@ fn hosts_leave_a_reserve_that_bands_can_reach() {
         space.free_mib > 70 + space.reserve_mib(),
         "free on the third: {space:?}"
     );
-    assert!(space.free_reach_mib >= space.reserve_mib(), "{space:?}");
+    assert!(space.free_allocatable_mib >= space.reserve_mib(), "{space:?}");
     for request in 0..4 {
         cluster.accept(grant(
             request,
@@ -316,7 +316,7 @@ fn what_the_live_owner_frees_is_free_at_once_but_for_the_chunks_it_lists() {
     let (mut cluster, volume, first) = Checked::serving();
     let second = cluster.band(volume);
     let mut update = cluster.root(volume, second.id, &[first.id]);
-    update.unsettled = vec![first.columns[1]];
+    update.in_doubt = vec![first.columns[1]];
     cluster.accept(Command::PublishRoot { update });
     let of = |cluster: &Checked, index: usize| {
         cluster.state.chunks[&first.columns[index].drive]
@@ -382,7 +382,7 @@ fn a_deleted_volume_gives_its_space_back_once_its_owner_has_stopped() {
     cluster.accept(Command::FinishDelete {
         volume,
         epoch: Epoch(1),
-        unsettled: Some(vec![]),
+        in_doubt: Some(vec![]),
     });
     assert!(
         cluster
@@ -410,7 +410,7 @@ fn a_dead_owners_deleted_volume_leaves_its_chunks_in_quarantine() {
         Command::FinishDelete {
             volume,
             epoch: Epoch(1),
-            unsettled: Some(vec![]),
+            in_doubt: Some(vec![]),
         },
     ]));
     assert_eq!(quarantined_mib(&cluster), 2);
@@ -444,7 +444,7 @@ fn a_drive_that_failed_is_removed_although_dead_writers_are_on_record_there() {
     cluster.accept(Command::FinishDelete {
         volume,
         epoch: Epoch(1),
-        unsettled: None,
+        in_doubt: None,
     });
     assert_eq!(quarantined_mib(&cluster), 2);
     cluster.accept(remove);
@@ -464,7 +464,7 @@ fn a_deleted_volumes_chunks_with_a_write_under_way_wait_for_their_owners_fence()
     cluster.accept(Command::FinishDelete {
         volume,
         epoch: Epoch(1),
-        unsettled: Some(vec![written.columns[1]]),
+        in_doubt: Some(vec![written.columns[1]]),
     });
     assert_eq!(quarantined_mib(&cluster), 1, "of four chunks, the one it listed");
     let drives = [written.columns[1].drive.0];
@@ -477,19 +477,19 @@ fn a_deleted_volumes_chunks_with_a_write_under_way_wait_for_their_owners_fence()
 
 /// A leader may hold an owner to be dead before that is committed, and ask without it.
 #[test]
-fn a_deletion_that_its_live_owner_did_not_finish_settles_nothing() {
+fn a_deletion_that_its_live_owner_did_not_finish_drains_nothing() {
     let (mut cluster, volume, _) = Checked::serving();
     cluster.accept(Command::DeleteVolume { volume });
     cluster.accept(Command::FinishDelete {
         volume,
         epoch: Epoch(1),
-        unsettled: None,
+        in_doubt: None,
     });
     assert_eq!(quarantined_mib(&cluster), 2);
 }
 
 #[test]
-fn below_level_7_a_pool_is_tight_before_hosts_are_refused_and_roomy_again_when_bands_are_freed() {
+fn below_level_7_a_pool_is_low_on_space_before_hosts_are_refused_and_roomy_again_when_bands_are_freed() {
     let mut cluster = Checked::cluster_at(Level::SCALE, 4, 256, geometry(1, 1));
     let volume = cluster.volume("v");
     let first = cluster.serve(volume, 1);
@@ -515,7 +515,7 @@ fn below_level_7_a_pool_is_tight_before_hosts_are_refused_and_roomy_again_when_b
             Reply::Refused(Refusal::NoSpace { .. }) => break,
             reply => panic!("{reply:?}"),
         }
-        if cluster.state.map.pools[&pool].tight {
+        if cluster.state.map.pools[&pool].is_low_on_space {
             noticed_after.get_or_insert(granted.len());
         }
     }
@@ -525,6 +525,6 @@ fn below_level_7_a_pool_is_tight_before_hosts_are_refused_and_roomy_again_when_b
     let before = cluster.state.map.version;
     let update = cluster.root(volume, first.id, &granted);
     cluster.accept(Command::PublishRoot { update });
-    assert!(!cluster.state.map.pools[&pool].tight);
+    assert!(!cluster.state.map.pools[&pool].is_low_on_space);
     assert!(cluster.state.map.version > before, "watchers are told");
 }

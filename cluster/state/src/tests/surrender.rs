@@ -15,7 +15,7 @@ fn surrender(volume: VolumeId, epoch: u64, to: u32) -> Command {
     Command::Surrender {
         volume,
         epoch: Epoch(epoch),
-        unsettled: Vec::new(),
+        in_doubt: Vec::new(),
         to: NodeId(to),
     }
 }

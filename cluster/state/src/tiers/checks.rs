@@ -213,7 +213,7 @@ impl ClusterState {
             fast_pools.map(|fast| self.fast_tier_bytes(fast, self.map.served_by(fast.id), bytes_of) / MIB);
         needs.reduce(|sum, mib| sum + mib).map_or(0, |mib| {
             mib.saturating_sub(ledger.volumes.served_maps_mib)
-                .max(ledger.reach_mib / KEPT_DIVISOR)
+                .max(ledger.allocatable_mib / KEPT_DIVISOR)
         })
     }
 }

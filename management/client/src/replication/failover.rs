@@ -248,7 +248,7 @@ impl Client {
             let request = self.sync_replication(name, false).await?.last_request;
             let has_ended = |map: &ClusterMap| {
                 map.replication_group(name)
-                    .is_none_or(|group| has_point(&group) || group.has_answered(request))
+                    .is_none_or(|group| has_point(&group) || group.has_completed(request))
             };
             map = self.wait_until(None, has_ended).await?.1;
         }

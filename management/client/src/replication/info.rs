@@ -168,7 +168,7 @@ impl ReplicationInfo {
             damage: group.damage(map).map(String::from),
             diverged: diverged.collect(),
             last_request: group.requested(),
-            answered_request: group.answered(),
+            answered_request: group.completed(),
         }
     }
 }

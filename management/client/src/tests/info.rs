@@ -54,7 +54,7 @@ fn an_external_drive_has_a_location_and_no_node() {
         address: "shelf:4420".into(),
         subnqn: "nqn.a".parse().unwrap(),
         nsid: 2,
-        box_name: "shelf".into(),
+        target_name: "shelf".into(),
     };
     let info = to_json(DriveInfo::new(&map(), &status(), &drive));
     let location = json!({ "transport": "tcp", "address": "shelf:4420", "subnqn": "nqn.a", "nsid": 2, "domain": "shelf" });

@@ -166,7 +166,7 @@ pub(crate) async fn diagnose(address: &str, limit: Duration) -> Result<(), Sympt
             return verdict;
         }
     }
-    Err(Symptom::NoAnswer)
+    Err(Symptom::NoReply)
 }
 
 #[cfg(test)]
@@ -220,7 +220,7 @@ mod tests {
         let found = join_all([9000, 1500, 0].map(diagnose_with)).await;
         assert_eq!(
             found,
-            [Ok(()), Err(Symptom::LargeFramesLost), Err(Symptom::NoAnswer)]
+            [Ok(()), Err(Symptom::LargeFramesLost), Err(Symptom::NoReply)]
         );
     }
 }

@@ -72,7 +72,7 @@ fn judge_port(peer: &str, kind: &str, address: &str, probed: Result<(), Symptom>
             format!("{port} gets small frames, and no large ones"),
             "set the same MTU on both servers and on every switch between them",
         ),
-        Err(Symptom::NoAnswer) => error(
+        Err(Symptom::NoReply) => error(
             "port",
             format!("{port} takes connections, and does not reply"),
             "see that agent's log: it may still be starting, or another program may have the address",

@@ -61,7 +61,7 @@ pub(crate) async fn verify_and_label(
         address,
         subnqn,
         nsid,
-        box_name,
+        target_name,
         rdma,
     } = source;
     let transport = if rdma {
@@ -90,13 +90,13 @@ pub(crate) async fn verify_and_label(
     let media = given.for_new_drive(label.class, false, unit);
     Ok(NewDrive {
         uuid: label.drive_uuid,
-        name: format!("{box_name}-{nsid}"),
+        name: format!("{target_name}-{nsid}"),
         home: DriveHome::External {
             address: stored,
             transport,
             subnqn,
             nsid,
-            box_name,
+            target_name,
         },
         class: media.class,
         indirection_unit: media.unit,

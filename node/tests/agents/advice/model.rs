@@ -81,13 +81,13 @@ impl World {
             Phase::Deleting { .. } => self.apply(Command::FinishDelete {
                 volume: volume.id,
                 epoch: volume.epoch,
-                unsettled: Some(Vec::new()),
+                in_doubt: Some(Vec::new()),
             }),
             Phase::Serving { .. } if volume.next_geometry.is_some() => self.apply(Command::Handover {
                 volume: volume.id,
                 epoch: volume.epoch,
                 last_stripe: StripeNumber(1),
-                unsettled: Vec::new(),
+                in_doubt: Vec::new(),
                 to: OWNER,
             }),
             Phase::Serving { .. } => {
@@ -153,7 +153,7 @@ impl World {
                 stripe: StripeNumber(1),
             },
             freed,
-            unsettled: Vec::new(),
+            in_doubt: Vec::new(),
             usage: Some(self.usage(volume)),
             coverage: Default::default(),
         }
@@ -210,7 +210,7 @@ impl World {
                 volume: volume.id,
                 epoch: volume.epoch,
                 replacement,
-                settled: true,
+                drained: true,
             });
         }
         None

@@ -335,7 +335,7 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
         .any(|listed| listed.band.chunk_size == ChunkSize::Gib1);
     extensions.extend(has_large_chunks.then(|| (Root::LARGE_CHUNKS, Vec::new())));
     let usage = accounted.usage(core);
-    let unsettled = in_doubt_chunks_of(core, &freed);
+    let in_doubt = in_doubt_chunks_of(core, &freed);
     let (expected_version, _) = core.checkpoint.root.get();
     let root = Root {
         cluster: core.identity.cluster,
@@ -380,7 +380,7 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
         expected_version,
         root: pointer,
         freed: freed.clone(),
-        unsettled,
+        in_doubt,
         usage,
         coverage: coverage.clone(),
     };

@@ -202,7 +202,7 @@ impl Fixture {
         let engine = self.engine.clone();
         let quiesced = self.run(async move { engine.quiesce().await }).expect("quiesced");
         self.world
-            .hand_over(VOLUME, self.engine.epoch(), quiesced.last, &quiesced.unsettled)
+            .hand_over(VOLUME, self.engine.epoch(), quiesced.last, &quiesced.in_doubt)
             .expect("handed over");
         self.owner = take_over(&self.world, VOLUME).expect("not stopped");
         assert_eq!(self.owner.grant.recover, None);

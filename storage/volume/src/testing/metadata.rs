@@ -101,7 +101,7 @@ pub(super) struct Granted {
     pub(super) band: Band,
     pub(super) owner: IncarnationId,
     /// Chunks in doubt: a write to them was still in flight at a handover.
-    pub(super) unsettled: BTreeSet<ChunkAddress>,
+    pub(super) in_doubt: BTreeSet<ChunkAddress>,
     /// The bytes sent to each column and row, to check that a row is written only once, even if the column has moved.
     pub(super) written: BTreeMap<(u8, u32), Bytes>,
     /// Columns that a rebuild has replaced, each with the incarnation that wrote the replacement.
@@ -293,7 +293,7 @@ impl Metadata {
         let granted = Granted {
             band: band.clone(),
             owner,
-            unsettled: BTreeSet::new(),
+            in_doubt: BTreeSet::new(),
             written: BTreeMap::new(),
             replaced: BTreeMap::new(),
         };
@@ -314,14 +314,14 @@ impl Metadata {
     }
 
     /// Frees the chunks of a band. Chunks that a dead or replaced writer may still reach go to quarantine.
-    fn free_band(&mut self, world: &World, id: BandId, unsettled: &[ChunkAddress]) {
+    fn free_band(&mut self, world: &World, id: BandId, in_doubt: &[ChunkAddress]) {
         self.give_up(world, |attempt| attempt.replacement.band == id);
         let Some(granted) = self.bands.remove(&id) else {
             return;
         };
         for (column, chunk) in (0u8..).zip(&granted.band.columns) {
             let (writer, ended) = self.writes_of(world, &granted, column);
-            let may_be_written = !ended || unsettled.contains(chunk);
+            let may_be_written = !ended || in_doubt.contains(chunk);
             self.free_chunk(world, *chunk, granted.band.chunk_size, writer, may_be_written);
         }
     }
@@ -438,7 +438,7 @@ impl Metadata {
             }
             match self.bands.get(id) {
                 Some(granted) if granted.band.volume == update.volume => {
-                    self.free_band(world, *id, &update.unsettled);
+                    self.free_band(world, *id, &update.in_doubt);
                 }
                 _ => world.violation(format!("{id} is freed and not a band of {}", update.volume)),
             }

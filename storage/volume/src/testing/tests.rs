@@ -87,7 +87,7 @@ fn update(epoch: u64, expected_version: u64, root: RootPointer, freed: &[BandId]
         expected_version,
         root,
         freed: freed.to_vec(),
-        unsettled: vec![],
+        in_doubt: vec![],
         usage: None,
         coverage: Default::default(),
     }

@@ -544,7 +544,7 @@ fn move_away(fabric: &Fabric) -> Result<Owner, Stopped> {
     let epoch = owner.host.engine.epoch();
     fabric
         .world
-        .hand_over(crate::common::VOLUME, epoch, quiesced.last, &quiesced.unsettled)
+        .hand_over(crate::common::VOLUME, epoch, quiesced.last, &quiesced.in_doubt)
         .expect("the epoch is its own");
     Ok(fabric.try_open()?.expect("what was handed over opens"))
 }

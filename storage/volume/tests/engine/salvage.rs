@@ -158,7 +158,7 @@ impl Scene {
         let quiesced = self.run(async move { engine.quiesce().await }).unwrap();
         let epoch = self.engine.epoch();
         self.world
-            .hand_over(VOLUME, epoch, quiesced.last, &quiesced.unsettled)
+            .hand_over(VOLUME, epoch, quiesced.last, &quiesced.in_doubt)
             .unwrap();
         self.owner = take_over(&self.world, VOLUME).unwrap();
     }

@@ -636,7 +636,7 @@ fn a_salvage_marks_the_lost_blocks_of_a_snapshot_and_spares_their_later_versions
     );
     let world = &scene.fabric.world;
     world
-        .hand_over(VOLUME, owner.engine.epoch(), quiesced.last, &quiesced.unsettled)
+        .hand_over(VOLUME, owner.engine.epoch(), quiesced.last, &quiesced.in_doubt)
         .unwrap();
     let order = SalvageOrder {
         request: 1,

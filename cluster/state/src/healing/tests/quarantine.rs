@@ -40,7 +40,7 @@ fn hang(cluster: &mut Checked, band: &Band, grant: Command) -> Replacement {
         volume: band.volume,
         epoch: Epoch(1),
         replacement,
-        settled: false,
+        drained: false,
     });
     replacement
 }
@@ -84,7 +84,7 @@ fn late_copies_of_an_aborted_attempt_cannot_install_its_released_chunk() {
             volume,
             epoch: Epoch(1),
             replacement,
-            settled: true,
+            drained: true,
         },
         grant(&band, 2),
     ] {

@@ -31,7 +31,7 @@ impl Store {
         let Some(last) = self.last else {
             return !self.is_running();
         };
-        let frees_needed_space = self.may_have_garbage && (pool.tight || !pool.pressure.is_none());
+        let frees_needed_space = self.may_have_garbage && (pool.is_low_on_space || !pool.pressure.is_none());
         let pause = if self.is_due || frees_needed_space {
             HASTENED_SECONDS
         } else if last.absent_volumes > 0 || last.lacked_room {
@@ -142,7 +142,8 @@ impl ClusterMap {
             let geometry = self.geometry_for_store(pool)?;
             let fits = self.widest_new_volume(pool, geometry) == usize::from(geometry.n());
             // A refusal would be repeated in each round.
-            return (fits && pool.pressure.admission == Admission::Open && !pool.tight).then_some(1);
+            return (fits && pool.pressure.admission == Admission::Open && !pool.is_low_on_space)
+                .then_some(1);
         };
         let store = store.services.store.as_ref()?;
         (store.is_pass_due(pool, unix_now) && volumes.next().is_some()).then_some(store.requested + 1)

@@ -209,7 +209,7 @@ fn dropped_references_start_a_pass_once_the_pool_needs_space() {
     let (mut cluster, volume, _) = sharing(Level::MAX, geometry(2, 1));
     let is_due_under_pressure = |cluster: &Checked| {
         let mut map = cluster.state.map.clone();
-        map.pools.get_mut(&POOL).unwrap().tight = true;
+        map.pools.get_mut(&POOL).unwrap().is_low_on_space = true;
         !map.due_services(60).is_empty()
     };
     assert!(!is_due_under_pressure(&cluster));

@@ -290,7 +290,7 @@ impl ClusterState {
                 };
                 replica.cycle = None;
                 replica.contents = Some(cycle.target);
-                replica.answered = replica.answered.max(cycle.request);
+                replica.completed = replica.completed.max(cycle.request);
             });
             self.retire_points(id, |point, _| point != cycle.target);
         }
@@ -317,7 +317,7 @@ impl Replication {
         let last = if self.error.is_some() {
             &mut replica.failed
         } else {
-            &mut replica.answered
+            &mut replica.completed
         };
         *last = request.min(replica.requested).max(*last);
         replica.final_point = match outcome {

@@ -260,18 +260,19 @@ impl<'a> Group<'a> {
             .unwrap_or(0)
     }
 
-    /// Returns the last request that a cycle has answered, or a failure that still lasts.
+    /// Returns the last request that a cycle has completed, or a failure that still lasts.
     #[must_use]
-    pub fn answered(&self) -> u64 {
+    pub fn completed(&self) -> u64 {
         let is_failing = self.record.error.is_some();
-        let answered = |replica: &Replica| replica.answered.max(if is_failing { replica.failed } else { 0 });
-        self.replicas().map(answered).min().unwrap_or(0)
+        let completed =
+            |replica: &Replica| replica.completed.max(if is_failing { replica.failed } else { 0 });
+        self.replicas().map(completed).min().unwrap_or(0)
     }
 
-    /// Whether [`Self::answered`] has reached `request`, or the group has no replicas.
+    /// Whether [`Self::completed`] has reached `request`, or the group has no replicas.
     #[must_use]
-    pub fn has_answered(&self, request: u64) -> bool {
-        self.is_primary() || self.answered() >= request
+    pub fn has_completed(&self, request: u64) -> bool {
+        self.is_primary() || self.completed() >= request
     }
 
     /// Returns the data that the running cycle has left to copy, if the runner has counted it.

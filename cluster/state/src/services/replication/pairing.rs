@@ -517,7 +517,7 @@ impl Pairing<'_> {
     ) -> Result<ReplicationCommand, Message> {
         self.doubt().map_or(Ok(()), Err)?;
         let recovery_point = self.recovery_point();
-        // A target that was taken before a request does not answer that request.
+        // A target that was taken before a request does not complete that request.
         let cycles = self.group.replicas().filter_map(|replica| replica.cycle);
         let request = cycles
             .filter(|cycle| cycle.target == target)

@@ -147,7 +147,7 @@ impl ClusterState {
             let members = group.ids();
             return Ok(self.change_records(&members, |record| {
                 if let Some(replica) = &mut record.replica {
-                    replica.needs_full_copy |= is_full && replica.answered < request;
+                    replica.needs_full_copy |= is_full && replica.completed < request;
                     replica.requested = replica.requested.max(request);
                 }
             }));

@@ -206,7 +206,7 @@ fn a_volume_whose_replication_was_ended_is_not_paired_again() {
 }
 
 #[test]
-fn a_request_is_answered_neither_by_an_earlier_target_nor_by_a_failure_that_is_over() {
+fn a_request_is_completed_neither_by_an_earlier_target_nor_by_a_failure_that_is_over() {
     let mut sites = replicated();
     sites.begin(B).unwrap();
     let target = sites.sites[B].volume(0).services.cycle().unwrap().target;
@@ -230,9 +230,9 @@ fn a_request_is_answered_neither_by_an_earlier_target_nor_by_a_failure_that_is_o
         }
         .into(),
     );
-    assert!(site.group().has_answered(1));
+    assert!(site.group().has_completed(1));
     assert_eq!(sites.cycle(B), 2 * BLOCKS);
-    assert!(!sites.sites[B].group().has_answered(1));
+    assert!(!sites.sites[B].group().has_completed(1));
 }
 
 #[test]

@@ -474,7 +474,7 @@ fn a_deletion_waits_for_the_writes_under_way_and_names_the_bands_of_those_that_d
         let engine = fixture.engine.clone();
         let began = fixture.world.now();
         let limit = Duration::from_secs(3);
-        let unsettled = fixture.run(async move { engine.abort_and_drain(limit).await });
+        let in_doubt = fixture.run(async move { engine.abort_and_drain(limit).await });
         let waited = fixture.world.now().0 - began.0;
         let in_flight: Vec<u32> = (1..=6)
             .filter(|drive| {
@@ -484,15 +484,15 @@ fn a_deletion_waits_for_the_writes_under_way_and_names_the_bands_of_those_that_d
             .collect();
         if stalled {
             assert_eq!(in_flight, [2], "the drive that hangs holds a write for good");
-            assert!(!unsettled.is_empty(), "and the chunk of that write is named");
+            assert!(!in_doubt.is_empty(), "and the chunk of that write is named");
             assert!(
-                unsettled.iter().all(|chunk| chunk.drive == DriveId(2)),
-                "{unsettled:?}"
+                in_doubt.iter().all(|chunk| chunk.drive == DriveId(2)),
+                "{in_doubt:?}"
             );
             assert!(waited >= limit.as_nanos() as u64);
         } else {
             assert!(waited > 0, "writes were under way");
-            assert_eq!((in_flight, unsettled), (vec![], vec![]));
+            assert_eq!((in_flight, in_doubt), (vec![], vec![]));
         }
     }
 }
@@ -525,7 +525,7 @@ fn an_opening_that_is_ended_names_the_chunks_that_a_write_may_still_reach() {
                 assert!(cut.is_none_or(|opened| opened.is_ok()));
                 opening.abort_and_drain(limit).await
             };
-            let unsettled = fixture
+            let in_doubt = fixture
                 .world
                 .block_on(owner.incarnation, drained)
                 .expect("not stopped");
@@ -533,10 +533,10 @@ fn an_opening_that_is_ended_names_the_chunks_that_a_write_may_still_reach() {
                 let drive = fixture.world.drive(DriveId(drive));
                 drive.has_writes_in_flight(0, u64::MAX / 2)
             });
-            assert!(stalled || unsettled.is_empty(), "all writes have ended");
-            assert_eq!(in_flight, !unsettled.is_empty(), "{moment}: {unsettled:?}");
+            assert!(stalled || in_doubt.is_empty(), "all writes have ended");
+            assert_eq!(in_flight, !in_doubt.is_empty(), "{moment}: {in_doubt:?}");
             assert!(
-                unsettled.iter().all(|chunk| chunk.drive == DriveId(2)),
+                in_doubt.iter().all(|chunk| chunk.drive == DriveId(2)),
                 "no other hangs"
             );
             sent += u64::from(written(&fixture) > before);

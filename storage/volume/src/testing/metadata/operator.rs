@@ -95,7 +95,7 @@ impl World {
         id: VolumeId,
         epoch: Epoch,
         last: StripeNumber,
-        unsettled: &[ChunkAddress],
+        in_doubt: &[ChunkAddress],
     ) -> Result<(), DirectoryError> {
         let mut metadata = self.metadata.borrow_mut();
         let volume = metadata.volume(id, epoch)?;
@@ -107,10 +107,10 @@ impl World {
             .values_mut()
             .filter(|granted| granted.band.volume == id)
         {
-            let of_band = unsettled
+            let of_band = in_doubt
                 .iter()
                 .filter(|chunk| granted.band.columns.contains(chunk));
-            granted.unsettled.extend(of_band);
+            granted.in_doubt.extend(of_band);
         }
         Ok(())
     }

@@ -43,7 +43,7 @@ impl Metadata {
                 let owner = granted.owner;
                 let chunk = granted.band.columns[usize::from(column)];
                 let lost =
-                    granted.unsettled.contains(&chunk) || world.is_dead(owner) || self.is_superseded(owner);
+                    granted.in_doubt.contains(&chunk) || world.is_dead(owner) || self.is_superseded(owner);
                 (owner, !lost)
             }
         }
