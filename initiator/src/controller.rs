@@ -95,9 +95,6 @@ impl std::fmt::Debug for Controller {
 
 impl Controller {
     /// Connects, enables the controller and opens its I/O queues. Runs on a `LocalRuntime`.
-    ///
-    /// # Errors
-    /// [`ConnectError`]. No connection is left open.
     pub async fn connect(options: ConnectOptions) -> Result<Rc<Self>, ConnectError> {
         let result = authenticate::connect(options).await;
         metrics::connect_finished(result.is_ok());

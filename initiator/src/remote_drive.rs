@@ -84,9 +84,6 @@ impl RemoteDrive {
 
     /// Registers `key` for this host, replacing whatever key it had, to persist through power loss where the drive
     /// can. Never done without being asked for.
-    ///
-    /// # Errors
-    /// [`ReservationError`]; Unknown after `deadline`.
     pub async fn reservation_register(&self, key: u64, deadline: Duration) -> Result<(), ReservationError> {
         let namespace = self.namespace().ok_or(ReservationError::NotConnected)?;
         let persist = if namespace.reservations_persist() {
@@ -123,9 +120,6 @@ impl RemoteDrive {
     }
 
     /// Who is registered, and what is held.
-    ///
-    /// # Errors
-    /// [`ReservationError`]; Unknown after `deadline`.
     pub async fn reservation_report(
         &self,
         deadline: Duration,

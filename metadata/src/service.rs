@@ -185,9 +185,6 @@ pub struct MetadataService {
 impl MetadataService {
     /// Opens the member's storage and starts the member. It takes part in Raft once its services are served
     /// ([`MetadataService::add_to`]) and it is in the group, by [`MetadataService::bootstrap`] or at the leader's request.
-    ///
-    /// # Errors
-    /// [`ServiceError`] if the storage does not open or is damaged.
     pub fn start(config: Config) -> BoxFuture<'static, Result<Self, ServiceError>> {
         Self::open(config, None).boxed()
     }
@@ -399,9 +396,6 @@ impl MetadataService {
     }
 
     /// Whether this member has ever been part of a group.
-    ///
-    /// # Errors
-    /// [`ServiceError`] if the member has stopped.
     pub fn is_initialized(&self) -> BoxFuture<'_, Result<bool, ServiceError>> {
         let initialized = self.raft.is_initialized();
         initialized
@@ -439,9 +433,6 @@ impl MetadataService {
     }
 
     /// Commits a command of the agent that has bootstrapped this member, before any client can.
-    ///
-    /// # Errors
-    /// This member does not lead, or the state refuses.
     pub fn commit(&self, command: Command) -> BoxFuture<'_, Result<Reply, ServiceError>> {
         let stamp = weft_state::events::Stamp {
             time: weft_security::unix_now(),

@@ -16,9 +16,6 @@ use crate::topology::{Domain, DomainLevel, Drive, Home, Topology};
 ///
 /// Where fewer than k + m domains have space, k shrinks, down to `request.k_min`; m and the distance of shards never
 /// do.
-///
-/// # Errors
-/// [`Refusal`] when not one band fits.
 pub fn propose(topology: &Topology, request: &Request) -> Result<Vec<Placement>, Refusal> {
     let placements = Batch::new(topology, request).place();
     if placements.is_empty() && request.count > 0 {
@@ -30,9 +27,6 @@ pub fn propose(topology: &Topology, request: &Request) -> Result<Vec<Placement>,
 /// Proposes a drive for one column of a band whose other columns lie on `others`: nothing else moves. Another drive in
 /// the domain of the lost one will do, so the lost drive itself belongs in `request.excluded`. The request's count
 /// is of no account; its geometry is the band's.
-///
-/// # Errors
-/// [`Refusal`] when no drive is left in a domain that is below its limit.
 pub fn propose_replacement(
     topology: &Topology,
     request: &Request,

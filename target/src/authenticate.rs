@@ -262,9 +262,6 @@ impl Exchange {
     }
 
     /// Returns whether a host has to authenticate.
-    ///
-    /// # Errors
-    /// The status with which the host's Connect fails.
     pub(crate) fn is_required(
         &self,
         registry: &Registry,

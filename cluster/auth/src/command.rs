@@ -41,9 +41,6 @@ impl AuthCommand {
     }
 
     /// Reads an entry.
-    ///
-    /// # Errors
-    /// The status to complete it with.
     pub fn parse(sqe: &Sqe) -> Result<Self, Status> {
         let bytes = sqe.cdw11.get();
         if !Self::is_auth(sqe) {

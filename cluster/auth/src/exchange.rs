@@ -107,9 +107,6 @@ pub struct Choice {
 impl Choice {
     /// Chooses the hash function that matches `secret`, or else the strongest on offer, and the weakest group that is
     /// at least `group_min`. The offer is not authenticated, so a weaker group is never a fallback.
-    ///
-    /// # Errors
-    /// The reason to send to the host.
     pub fn new(offer: &Negotiate, secret: &ChapSecret, group_min: Group) -> Result<Self, Failure> {
         if offer.sc_c != 0 {
             return Err(Failure::CONCATENATION_MISMATCH);
@@ -158,17 +155,11 @@ impl Challenger {
 
     /// Checks the host's response against each of `accepted`. The controller proves itself with the secret that belongs
     /// to the host secret that matched, so a host may use either set during a rotation.
-    ///
-    /// # Errors
-    /// The reason to send to the host.
     pub fn verify(self, reply: &Reply, accepted: &[Keys]) -> Result<Success1, Failure> {
         self.identify(reply, accepted).map(|(success, _)| success)
     }
 
     /// Like [`Self::verify`], and also returns the secret that the host has proved.
-    ///
-    /// # Errors
-    /// The reason to send to the host.
     pub fn identify(self, reply: &Reply, accepted: &[Keys]) -> Result<(Success1, ChapSecret), Failure> {
         // The specification forbids C2 = C1, against reflection.
         if reply.response.len() != self.hash.bytes() || reply.challenge.as_ref() == Some(&self.challenge) {
@@ -215,9 +206,6 @@ impl Responder {
     }
 
     /// Responds to a challenge, and challenges the controller if `keys` has a secret for it.
-    ///
-    /// # Errors
-    /// The reason to send to the controller.
     pub fn new(
         transaction: &Transaction,
         message: &Challenge,

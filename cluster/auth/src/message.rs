@@ -187,9 +187,6 @@ impl Message {
     }
 
     /// Reads a message.
-    ///
-    /// # Errors
-    /// The reason to send to the peer.
     pub fn parse(mut bytes: &[u8]) -> Result<Self, Failure> {
         let rest = &mut bytes;
         let Header {

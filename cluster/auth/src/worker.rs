@@ -25,9 +25,6 @@ static JOBS: LazyLock<mpsc::Sender<Job>> = LazyLock::new(|| {
 });
 
 /// Runs a `step` of an exchange in `group`: in place for the null group, and otherwise on the worker thread.
-///
-/// # Panics
-/// If `step` does.
 pub async fn run<T: Send + 'static>(group: Group, step: impl FnOnce() -> T + Send + 'static) -> T {
     if group == Group::Null {
         return step();

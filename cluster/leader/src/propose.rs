@@ -20,9 +20,6 @@ use weft_state::{ClusterMap, ClusterState, Command, Refusal};
 pub use replacement::propose_replacement;
 
 /// The command that grants up to `request.count` bands where placement would put them now.
-///
-/// # Errors
-/// [`Refusal`] where not one band can be granted.
 pub fn propose_bands(state: &ClusterState, request: &BandRequest) -> Result<Command, Refusal> {
     let (volume, _) = asking(state, request.volume, request.epoch)?;
     // Only an earlier epoch can ask for a tier that the volume lacks.

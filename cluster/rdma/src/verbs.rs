@@ -102,9 +102,6 @@ impl Verbs {
 
     /// Checks that a host may have another queue. Half of a finite limit of locked memory is kept for the queues between
     /// nodes, which register more as their load grows.
-    ///
-    /// # Errors
-    /// [`Unavailable::HalfLocked`].
     pub fn check_room_for_hosts() -> Result<(), Unavailable> {
         room_for_hosts(memory::registered_bytes(), locked_bytes_max())
     }

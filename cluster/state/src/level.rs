@@ -37,9 +37,6 @@ impl Level {
     }
 
     /// Checks that a cluster at this level may use `feature`.
-    ///
-    /// # Errors
-    /// [`Refusal::NeedsLevel`], which names the command that raises the level.
     pub fn require(self, feature: Feature) -> Result<(), Refusal> {
         self.require_level(feature.level())
     }

@@ -59,9 +59,6 @@ impl ClusterState {
 
 impl ClusterMap {
     /// Refuses an operator's command that would wait for a volume to be served. The leader asks before it proposes.
-    ///
-    /// # Errors
-    /// The cluster is shut down.
     pub fn check_not_shut_down(&self, command: &Command) -> Result<(), Refusal> {
         if command.needs_served_volumes() {
             self.check_running()
@@ -71,9 +68,6 @@ impl ClusterMap {
     }
 
     /// Refuses work that needs served volumes.
-    ///
-    /// # Errors
-    /// The cluster is shut down.
     pub fn check_running(&self) -> Result<(), Refusal> {
         match self.shutdown {
             Some(_) => Err(Refusal::Conflict(

@@ -15,17 +15,11 @@ impl ClusterMap {
     }
 
     /// Checks that the cluster may use `feature`.
-    ///
-    /// # Errors
-    /// [`Refusal::NeedsLevel`], which names the command that raises the level.
     pub fn require(&self, feature: Feature) -> Result<(), Refusal> {
         self.level.require(feature)
     }
 
     /// Checks that a command of level `needed` may be used.
-    ///
-    /// # Errors
-    /// [`Refusal::NeedsLevel`], which names the command that raises the level.
     pub fn require_level(&self, needed: Level) -> Result<(), Refusal> {
         self.level.require_level(needed)
     }

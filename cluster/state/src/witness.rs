@@ -15,9 +15,6 @@ impl ClusterMap {
     }
 
     /// Checks that `node` may have drives and volumes.
-    ///
-    /// # Errors
-    /// [`Refusal::Invalid`] if it is a witness.
     pub fn check_no_witness(&self, node: NodeId) -> Result<(), Refusal> {
         let Some(Node { name, .. }) = self.nodes.get(&node).filter(|node| node.witness) else {
             return Ok(());

@@ -58,9 +58,6 @@ fn decode(part: &str) -> Option<String> {
 
 impl Repository {
     /// Lists the backups of the volumes with one name, or for `None` of all: by volume, and from the oldest to the newest.
-    ///
-    /// # Errors
-    /// The store fails. Damage is no error here.
     pub async fn list(&self, volume: Option<&str>) -> Result<Vec<Entry>> {
         let mut entries = Vec::new();
         // In this order a backup that is completed meanwhile is found at least once.

@@ -63,9 +63,6 @@ impl Verified {
 impl Repository {
     /// Reads every object of these backups, a shared one only once, and records the damage for the next backup to repair.
     /// `progress` is told the bytes read so far. A backup that is pruned meanwhile may be left out.
-    ///
-    /// # Errors
-    /// The store fails. Damage is no error here.
     pub async fn verify(&self, entries: &[Entry], mut progress: impl FnMut(u64)) -> Result<Vec<Verified>> {
         let mut pass = Pass {
             repository: self,

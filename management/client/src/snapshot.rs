@@ -33,9 +33,6 @@ pub struct Reference<'a> {
 
 impl<'a> Reference<'a> {
     /// Splits `text` at the `@`.
-    ///
-    /// # Errors
-    /// `Invalid` if a part is empty.
     pub fn parse(text: &'a str) -> Result<Self> {
         let (volume, snapshot) = text
             .split_once('@')
@@ -49,9 +46,6 @@ impl<'a> Reference<'a> {
     }
 
     /// Looks up the volume and the snapshot, for a caller that will read their contents.
-    ///
-    /// # Errors
-    /// `NotFound` if `map` lacks either.
     pub fn resolve<'m>(&self, map: &'m ClusterMap) -> Result<(&'m Volume, Option<SnapshotId>)> {
         let volume = volume_named(map, self.volume)?;
         let snapshot = self

@@ -383,9 +383,6 @@ impl Host {
     }
 
     /// Waits until a volume's device has at least `bytes`, and returns its size.
-    ///
-    /// # Errors
-    /// It is not connected, or stays smaller.
     pub fn grow(&self, volume: &str, bytes: u64) -> anyhow::Result<u64> {
         let (connector, subnqn, device) = self.find(volume).context("the volume is not connected")?;
         wait_for(&format!("the device to have {bytes} bytes"), || {

@@ -184,9 +184,6 @@ pub fn bind(source: &Path, target: &Path, is_read_only: bool) -> anyhow::Result<
 }
 
 /// Unmounts all that is mounted at `path`.
-///
-/// # Errors
-/// It is in use.
 pub fn unmount(path: &Path) -> anyhow::Result<()> {
     while is_mount_point(path)? {
         let unmounted = rustix::mount::unmount(path, UnmountFlags::empty());

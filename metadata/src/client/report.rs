@@ -17,9 +17,6 @@ const REPORT_DEADLINE: Duration = REPORT_INTERVAL;
 impl MetadataClient {
     /// Sends a report to the leader, outside the log. Returns within a second and does not search for a leader, since
     /// the next report replaces this one. Works at every level; a leader of a release without reports ignores it.
-    ///
-    /// # Errors
-    /// [`ClientError::Unavailable`] if no leader has received it.
     pub fn report(&self, report: AgentReport) -> BoxFuture<'_, Result<(), ClientError>> {
         async move {
             let sent = self.send_report(envelope::seal(Kind::REPORT, &report));

@@ -70,9 +70,6 @@ impl Issuer {
     }
 
     /// Makes a cluster secure that has just been bootstrapped, and whose only node has `node_key`.
-    ///
-    /// # Errors
-    /// This member does not lead, or the state refuses.
     pub fn secure_new_cluster(
         &self,
         node_key: PublicKey,
@@ -83,9 +80,6 @@ impl Issuer {
     }
 
     /// Registers an administrator for somebody who has shown access to this member's data directory.
-    ///
-    /// # Errors
-    /// This member does not lead, or the name is taken.
     pub fn rescue(&self, name: String, key: PublicKey) -> BoxFuture<'_, Result<TrustList>> {
         let actor = Actor {
             name: format!("a local user of node {}", node_of(*self.raft.node_id())),

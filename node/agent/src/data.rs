@@ -351,9 +351,6 @@ impl DataPlane {
 
     /// Checks whether the data plane lets this node confirm `phase` of `weft security enable`. The check of
     /// [`Phase::Checking`] connects to every other node, and may take three seconds.
-    ///
-    /// # Errors
-    /// What this node still waits for, with the other node's name and address.
     pub(crate) async fn is_ready_for(&self, phase: Phase) -> Result<(), String> {
         self.network.is_ready_for(phase).await
     }

@@ -131,9 +131,6 @@ impl<S: 'static> DataThread<S> {
     }
 
     /// Runs `work` on the data thread and returns its result.
-    ///
-    /// # Errors
-    /// [`DataThreadStopped`] if the thread exits before `work` completes.
     pub async fn call<T: Send + 'static, F: Future<Output = T> + 'static>(
         &self,
         work: impl FnOnce(Rc<S>) -> F + Send + 'static,

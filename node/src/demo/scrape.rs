@@ -18,9 +18,6 @@ pub(crate) struct Samples {
 
 impl Samples {
     /// Scrapes one agent and adds its samples.
-    ///
-    /// # Errors
-    /// The agent does not respond, or with something else than metrics.
     pub(crate) async fn scrape(&mut self, address: SocketAddr) -> anyhow::Result<()> {
         let text = tokio::time::timeout(Duration::from_secs(10), get(address))
             .await

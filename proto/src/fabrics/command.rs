@@ -85,9 +85,6 @@ impl FabricsCommand {
     }
 
     /// Reads a Fabrics command.
-    ///
-    /// # Errors
-    /// The status to complete with.
     pub fn parse(sqe: &Sqe) -> Result<Self, Status> {
         let invalid_field = Status::INVALID_FIELD.dnr();
         let attrib = sqe.cdw10.get() as u8 & 0x7;

@@ -79,12 +79,8 @@ const _: () = assert!(offset_of!(DiscoveryEntry, tsas) == 768);
 
 /// Values of SUBTYPE.
 pub mod subtype {
-    /// A referral to another discovery service.
-    pub const REFERRAL: u8 = 1;
     /// An NVM subsystem.
     pub const NVM: u8 = 2;
-    /// The discovery subsystem itself.
-    pub const CURRENT_DISCOVERY: u8 = 3;
 }
 
 /// Transport Type of TCP.

@@ -46,9 +46,6 @@ impl ConnectRequest {
     }
 
     /// Reads private data, which may be padded, for a target whose queues have at most `entries_max` entries.
-    ///
-    /// # Errors
-    /// The reason to reject the request with.
     pub fn parse(private_data: &[u8], entries_max: u16) -> Result<Self, Rejection> {
         let (request, _) = Self::read_from_prefix(private_data).map_err(|_| Rejection::INVALID_LENGTH)?;
         if request.recfmt.get() != 0 {

@@ -134,9 +134,6 @@ pub enum AdminCommand {
 
 impl AdminCommand {
     /// Reads an Admin command.
-    ///
-    /// # Errors
-    /// The status to complete with.
     pub fn parse(sqe: &Sqe) -> Result<Self, Status> {
         let (cdw10, cdw11) = (sqe.cdw10.get(), sqe.cdw11.get());
         let nsid = sqe.nsid.get();
@@ -309,9 +306,6 @@ pub enum ReservationCommand {
 
 impl NvmCommand {
     /// Reads an I/O command.
-    ///
-    /// # Errors
-    /// The status to complete with.
     pub fn parse(sqe: &Sqe) -> Result<Self, Status> {
         let (cdw10, cdw11, cdw12) = (sqe.cdw10.get(), sqe.cdw11.get(), sqe.cdw12.get());
         let fua = cdw12 & 1 << 30 != 0;

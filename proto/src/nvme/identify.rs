@@ -476,8 +476,6 @@ const _: () = assert!(size_of::<IdentifyControllerNvm>() == IDENTIFY_BYTES);
 
 /// Namespace Identifier Type (NIDT) of a Namespace Identification Descriptor.
 pub mod nidt {
-    /// IEEE EUI-64, 8 bytes.
-    pub const EUI64: u8 = 1;
     /// NGUID, 16 bytes.
     pub const NGUID: u8 = 2;
     /// UUID, 16 bytes.

@@ -98,9 +98,6 @@ impl Sqe {
     }
 
     /// FUSE.
-    ///
-    /// # Errors
-    /// [`Status::INVALID_FIELD`] for the reserved value.
     pub fn fuse(&self) -> Result<Fuse, Status> {
         match self.flags & 0b11 {
             0b00 => Ok(Fuse::Normal),
@@ -126,9 +123,6 @@ impl Sqe {
     }
 
     /// What the data pointer is on a memory-based transport (PSDT).
-    ///
-    /// # Errors
-    /// [`Status::INVALID_FIELD`] for the reserved value.
     pub fn uses_sgl(&self) -> Result<bool, Status> {
         match self.flags >> 6 {
             0b00 => Ok(false),

@@ -184,9 +184,6 @@ pub trait Direction: Sized + sealed::Sealed {
     fn accepts(pdu_type: PduType) -> bool;
 
     /// Converts `received` to the typed PDU.
-    ///
-    /// # Errors
-    /// [`PduError::Type`] for a type that this direction does not carry.
     fn pdu(received: Received<'_>) -> Result<Self, PduError>;
 }
 

@@ -126,9 +126,6 @@ struct Inner {
 }
 
 /// Creates a sparse file of `bytes` bytes for use as a drive.
-///
-/// # Errors
-/// [`DriveError::Open`], also if the path already exists.
 pub fn create_file(path: &Path, bytes: u64) -> Result<(), DriveError> {
     let failed = |source| DriveError::Open {
         path: path.to_owned(),

@@ -59,9 +59,6 @@ pub enum Response {
 
 impl Extended {
     /// Checks the command against a device, and returns the blocks that it writes, if any.
-    ///
-    /// # Errors
-    /// [`BlockError::InvalidLength`] or [`BlockError::OutOfRange`].
     pub fn check(&self, info: &DeviceInfo) -> Result<Option<LbaRange>, BlockError> {
         let block_bytes = info.block_bytes;
         let (start, bytes, is_valid) = match self {

@@ -41,9 +41,6 @@ impl<T> Io<T> {
     }
 
     /// The completion, if the operation was over when it was asked for.
-    ///
-    /// # Errors
-    /// Itself, if it has to be waited for.
     pub fn take_ready(self) -> Result<Result<T, BlockError>, Self> {
         match self.0 {
             State::Ready(Some(result)) => Ok(result),

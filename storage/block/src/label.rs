@@ -107,9 +107,6 @@ impl Label {
     }
 
     /// Refuses the label of another cluster.
-    ///
-    /// # Errors
-    /// [`LabelError::OtherCluster`], which names both clusters.
     pub fn expect_cluster(&self, expected: ClusterId) -> Result<(), LabelError> {
         if self.cluster == expected {
             return Ok(());

@@ -100,9 +100,6 @@ impl DeviceInfo {
     }
 
     /// Checks that `range` lies on the device. An empty range may start directly after the last block.
-    ///
-    /// # Errors
-    /// [`BlockError::OutOfRange`].
     pub fn check_range(&self, range: LbaRange) -> Result<(), BlockError> {
         if range.is_within(self.blocks) {
             return Ok(());

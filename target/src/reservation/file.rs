@@ -170,9 +170,6 @@ pub fn decode(namespace: [u8; 16], bytes: &[u8]) -> Result<ReservationTable, &'s
 }
 
 /// Reads the table at `path`; an empty one if there is no file, as for a drive that was never reserved.
-///
-/// # Errors
-/// [`ReservationFileError`] for a file that cannot be read or believed.
 pub fn load(path: &Path, namespace: [u8; 16]) -> Result<ReservationTable, ReservationFileError> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,

@@ -126,10 +126,6 @@ struct Orphans {
 impl ReservedNamespace {
     /// Puts `device` under the reservations that `file` holds. Without a file, reservations do not persist, and hosts are
     /// told so. `uuid` is the namespace's UUID, which the file has to contain.
-    ///
-    /// # Errors
-    /// [`ReservationFileError`] for a file that cannot be read or is invalid. The caller decides what to do: serving the
-    /// drive without its table would let fenced hosts write again.
     pub fn open(device: Device, uuid: [u8; 16], file: Option<PathBuf>) -> Result<Self, ReservationFileError> {
         Ok(Self::join(device, SharedReservations::open(uuid, file)?))
     }

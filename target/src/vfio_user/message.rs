@@ -103,9 +103,6 @@ pub struct Header {
 
 impl Header {
     /// Reads a header.
-    ///
-    /// # Errors
-    /// [`HeaderError`]: the connection has to end.
     pub fn parse(bytes: &[u8; HEADER_BYTES]) -> Result<Self, HeaderError> {
         let wire = WireHeader::read_from_bytes(bytes).expect("a header is 16 bytes");
         let (size, flags) = (wire.size.get(), wire.flags.get());

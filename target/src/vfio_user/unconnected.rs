@@ -26,9 +26,6 @@ impl Unconnected {
     }
 
     /// Does what a message asks for.
-    ///
-    /// # Errors
-    /// What the client would be told.
     pub fn handle(
         &mut self,
         request: Request<'_>,

@@ -38,9 +38,6 @@ pub mod vhost_user;
 
 /// Writes seeds to the folder that `WEFT_FUZZ_SEEDS` names, if it names one. libFuzzer calls it before it reads its
 /// corpus.
-///
-/// # Panics
-/// If they cannot be written.
 pub fn write_seeds(seeds: fn() -> Vec<Vec<u8>>) {
     let Some(folder) = std::env::var_os("WEFT_FUZZ_SEEDS") else {
         return;

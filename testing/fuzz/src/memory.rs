@@ -51,9 +51,6 @@ pub fn measured<T>(work: impl FnOnce() -> T) -> (T, usize) {
 }
 
 /// Does `work` and asserts that it never had more than `bytes` allocated above what there was before. One thread.
-///
-/// # Panics
-/// If it had.
 pub fn bounded<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
     let (result, most) = measured(work);
     assert!(most <= bytes, "{most} bytes of memory, at most {bytes} expected");

@@ -18,9 +18,6 @@ const QUARANTINE_DIVISOR: u64 = 16;
 
 /// The command that grants a chunk where placement would put the column now: apart from the band's other
 /// columns, and on another drive if there is one.
-///
-/// # Errors
-/// [`Refusal`] where none can be granted.
 pub fn propose_replacement(state: &ClusterState, request: &ReplacementRequest) -> Result<Command, Refusal> {
     let (volume, owner) = asking(state, request.volume, request.epoch)?;
     let layout = state

@@ -42,9 +42,6 @@ impl Qos {
     pub const WEIGHT: RangeInclusive<u64> = 1..=10_000;
 
     /// Checks the ranges of the values.
-    ///
-    /// # Errors
-    /// [`Refusal::Invalid`], with the value and the range.
     pub fn check(&self) -> Result<(), Refusal> {
         let check = |field, value: u64, range: RangeInclusive<u64>, allowed| match range.contains(&value) {
             true => Ok(()),

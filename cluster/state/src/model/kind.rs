@@ -172,9 +172,6 @@ impl Volume {
     }
 
     /// Checks that the volume's kind allows `operation`.
-    ///
-    /// # Errors
-    /// What the volume is, and the way out.
     pub fn check_allows(&self, operation: Operation) -> Result<(), Refusal> {
         if self.allows(operation) {
             return Ok(());

@@ -482,9 +482,6 @@ fn new_holder(key: PublicKey) -> Result<Holder, Refusal> {
 }
 
 /// Checks the lifetime of a certificate or token.
-///
-/// # Errors
-/// [`Refusal::Invalid`], with the limits.
 pub fn check_lifetime(seconds: u64) -> Result<(), Refusal> {
     match LIFETIME_SECONDS.contains(&seconds) {
         true => Ok(()),

@@ -38,9 +38,6 @@ pub enum Authentication {
 
 impl Authentication {
     /// Returns what an operator has chosen by giving addresses, by declining, or by doing neither.
-    ///
-    /// # Errors
-    /// `Invalid` if the operator has done both.
     pub fn chosen(from: impl IntoIterator<Item = Network>, is_declined: bool) -> Result<Self> {
         let from = BTreeSet::from_iter(from);
         match (from.is_empty(), is_declined) {

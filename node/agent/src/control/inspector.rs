@@ -195,9 +195,6 @@ impl Inspector {
     }
 
     /// Returns `parts` of the live state as JSON.
-    ///
-    /// # Errors
-    /// The agent is shutting down.
     pub(crate) async fn inspect(&self, parts: StateParts) -> Result<Value, DataThreadStopped> {
         let mut tree = self.cluster_state(parts).await?;
         tree["version"] = json!(weft_common::version());

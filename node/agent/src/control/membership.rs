@@ -324,9 +324,6 @@ impl ControlPlane {
     }
 
     /// Asks the leader whether this node is still in the cluster. The inner error says why no leader has replied.
-    ///
-    /// # Errors
-    /// The node has been removed.
     async fn confirm_membership(
         &self,
         membership: &Membership,

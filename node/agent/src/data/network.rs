@@ -153,9 +153,6 @@ impl Network {
     }
 
     /// Checks whether this node may confirm `phase`.
-    ///
-    /// # Errors
-    /// What it still waits for, with the other node's name and address.
     pub(super) async fn is_ready_for(&self, phase: Phase) -> Result<(), String> {
         self.update_plans();
         match phase {

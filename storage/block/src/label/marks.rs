@@ -75,9 +75,6 @@ pub async fn write(
 }
 
 /// Returns the latest mark of `cluster`. Damaged slots count as empty: other drives have marks of the same grants.
-///
-/// # Errors
-/// The drive's, except for medium errors.
 pub async fn read(device: &Device, cluster: ClusterId) -> Result<Option<GrantMark>, BlockError> {
     let slots = NODE_SLOTS + 1;
     let latest = |bytes: &[u8]| {

@@ -90,9 +90,6 @@ pub async fn write(device: &Device, drive: DriveUuid, set: &ScanSet) -> Result<(
 }
 
 /// Returns the drive's set, if it has one that can be trusted.
-///
-/// # Errors
-/// The drive's, except for medium errors.
 pub async fn read(device: &Device, drive: DriveUuid) -> Result<Option<ScanSet>, BlockError> {
     let copy = async |offset| match read_bytes(device, offset, COPY_BYTES).await {
         Err(BlockError::Unrecovered { .. }) => Ok(None),

@@ -57,9 +57,6 @@ pub struct Record<'a> {
 
 impl<'a> Record<'a> {
     /// Returns the record at the start of `bytes`, if there is a whole one.
-    ///
-    /// # Errors
-    /// It is of a later version.
     pub fn decode(bytes: &'a [u8]) -> Result<Option<Self>, Unsuitable> {
         let header = bytes.get(..BLOCK_BYTES).and_then(|block| {
             let (header, _) = Header::read_from_prefix(block).ok()?;

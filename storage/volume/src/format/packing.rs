@@ -11,9 +11,6 @@ use weft_proto::units::BLOCK_BYTES;
 /// Offsets and lengths of compressed blocks are multiples of this, which is also the block size of AES.
 pub const UNIT_BYTES: usize = 16;
 
-/// The number of units in a row.
-pub const ROW_UNITS: u64 = (BLOCK_BYTES / UNIT_BYTES) as u64;
-
 /// The part of a row that a block occupies. The block may extend into the next row. The default is one whole row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Packing {

@@ -153,9 +153,6 @@ impl PageMap {
     /// Returns a page of the blocks within `within` that were written or trimmed between two states. A state is a
     /// snapshot, or `None` for the volume as it is. Without `since`, the blocks are those that may have data. Returns
     /// `None` if a snapshot does not exist.
-    ///
-    /// # Errors
-    /// A map block is on drives that may return.
     pub async fn changes(
         &self,
         since: Option<SnapshotId>,
@@ -295,9 +292,6 @@ impl PageMap {
 
     /// Counts the blocks of a layer that all its children have superseded: those that only its snapshot holds. The
     /// volume has `blocks`. Compressed blocks count by the room that they take. Returns `None` if the layers have changed meanwhile.
-    ///
-    /// # Errors
-    /// A map block is on drives that may return.
     pub async fn exclusive_blocks(&self, of: &Neighbours, blocks: u64) -> Result<Option<u64>, MapError> {
         let mut bytes = 0;
         let count = |_, entry: &MapEntry| {

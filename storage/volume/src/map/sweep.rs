@@ -241,9 +241,6 @@ impl<'a> Sweep<'a> {
 
 impl PageMap {
     /// Returns the blocks that are lost, or that [`Self::rewrite`] would mark so. Changes go on meanwhile.
-    ///
-    /// # Errors
-    /// A map block is on drives that may return.
     pub(crate) async fn find_lost(&self, options: SweepOptions<'_>) -> Result<LostRanges, MapError> {
         loop {
             let (chain, prunings) = (

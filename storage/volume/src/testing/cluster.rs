@@ -54,9 +54,6 @@ pub fn add_drives(world: &Rc<World>, count: u32, spec: &DriveSpec) {
 /// responds.
 ///
 /// A drive that does not respond stays cut off from the new owner until [`readmit`].
-///
-/// # Errors
-/// [`Stopped`] if a ghost write was the effect at which the world was set to stop.
 pub fn take_over(world: &Rc<World>, volume: VolumeId) -> Result<Takeover, Stopped> {
     let incarnation = world.incarnation();
     let grant = world.begin_takeover(volume, incarnation);
@@ -80,9 +77,6 @@ pub fn take_over(world: &Rc<World>, volume: VolumeId) -> Result<Takeover, Stoppe
 
 /// Fences the previous owners on a drive that has returned, and then lets `owner` reach the drive. Returns `false` if the
 /// drive still does not respond.
-///
-/// # Errors
-/// [`Stopped`] if a ghost write was the effect at which the world was set to stop.
 pub fn readmit(
     world: &Rc<World>,
     volume: VolumeId,

@@ -42,9 +42,6 @@ pub(super) fn write_sent(
 }
 
 /// Panics with every invariant that was broken, if any was.
-///
-/// # Panics
-/// When one was.
 pub fn assert_clean(world: &Rc<World>) {
     let violations = world.violations();
     assert!(

@@ -66,9 +66,6 @@ impl Fill {
 
 impl World {
     /// Adds `count` drives like `spec` as the fast pool of `volume`, and returns what its engines have to be told.
-    ///
-    /// # Panics
-    /// There is no such volume.
     pub fn add_fast_pool(
         &self,
         volume: VolumeId,
@@ -143,9 +140,6 @@ impl World {
 
 impl Takeover {
     /// Makes all of `device` the read cache of the engine that is opened next.
-    ///
-    /// # Panics
-    /// It is too small for that.
     pub fn add_read_cache(&mut self, device: Device) -> Rc<ReadCache> {
         let area = 0..device.info().bytes();
         let cache =

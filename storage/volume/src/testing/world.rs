@@ -352,9 +352,6 @@ impl World {
     }
 
     /// Lets `duration` of virtual time pass.
-    ///
-    /// # Errors
-    /// [`Stopped`] at the effect given to [`World::crash_after`].
     pub fn run_for(&self, duration: Duration) -> Result<(), Stopped> {
         let deadline = self.now().after(duration);
         // This event lets time advance to the deadline even if nothing else is due.

@@ -59,9 +59,6 @@ impl UringBaseline {
     }
 
     /// Runs `pattern` for `window`.
-    ///
-    /// # Errors
-    /// An I/O fails or is short.
     pub(crate) fn run(&mut self, pattern: Pattern, window: Duration) -> io::Result<Window> {
         let bytes = pattern.blocks() as usize * BLOCK;
         let mut buffers: Vec<AlignedBuf> = (0..pattern.depth).map(|_| AlignedBuf::zeroed(bytes)).collect();

@@ -68,8 +68,6 @@ pub(crate) struct Memory {
 }
 
 impl Memory {
-    /// # Errors
-    /// A system call fails.
     pub(crate) fn new() -> anyhow::Result<Self> {
         let file = memfd_create("bench-guest", MemfdFlags::ALLOW_SEALING | MemfdFlags::CLOEXEC)?;
         ftruncate(&file, MEMORY_BYTES as u64)?;

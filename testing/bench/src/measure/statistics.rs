@@ -13,9 +13,6 @@ pub(crate) struct Estimate {
 
 /// Estimates the median of the distribution that `values` were drawn from. The interval ends at the innermost pair of
 /// values that gives 95 % confidence (the 2nd and 8th of nine), or at the extremes if no pair does.
-///
-/// # Panics
-/// If `values` is empty.
 pub(crate) fn estimate(values: &[f64]) -> Estimate {
     assert!(!values.is_empty(), "a median needs at least one value");
     let mut sorted = values.to_vec();

@@ -167,9 +167,6 @@ pub enum Step {
 
 impl<'a> Group<'a> {
     /// Finds the members' counterparts at `site`. `map` is the group's own map.
-    ///
-    /// # Errors
-    /// The reason why the group cannot follow the site, and the way out.
     pub fn pair_with(&self, map: &ClusterMap, site: &'a Site) -> Result<Pairing<'a>, Message> {
         let name = self.name();
         if site.cluster != self.record.partner {
@@ -576,9 +573,6 @@ impl Pairing<'_> {
     }
 
     /// Returns the other site's final point. A promotion to that point loses nothing, and leaves one primary.
-    ///
-    /// # Errors
-    /// Why a promotion needs force.
     pub fn planned_promotion(&self) -> Result<PointId, Message> {
         self.doubt().map_or(Ok(()), Err)?;
         let is_followed = |point: &PointId| match self.next_step() {

@@ -29,9 +29,6 @@ pub(in crate::data) fn drive_subnqn_for(subnqn: &Nqn, sender: usize) -> Nqn {
 
 impl Presenter {
     /// Presents this shard's subsystems of a local drive.
-    ///
-    /// # Errors
-    /// The drive is already presented.
     pub(crate) fn add_drive(
         &self,
         drive: DriveId,

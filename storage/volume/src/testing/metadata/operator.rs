@@ -38,9 +38,6 @@ impl World {
     ///
     /// It serves once its takeover is finished, also where there is nothing to recover: before that nothing of it
     /// counts.
-    ///
-    /// # Panics
-    /// When there is no such volume.
     pub fn begin_takeover(&self, id: VolumeId, incarnation: IncarnationId) -> EpochGrant {
         let mut guard = self.metadata.borrow_mut();
         let metadata = &mut *guard;
