@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
-use weft_node::local_cluster::Agents;
+use weft_node::local_cluster::{Agent, Agents};
 
 use self::backup::Backup;
 use self::observer::{Observer, View};
@@ -507,8 +507,8 @@ impl Nemesis {
             return Ok(());
         };
         self.say(&sentence);
-        let name = sentence.split_whitespace().nth(1).unwrap_or_default();
-        let node = self.agents.index_of(name).context("the agent that ended")?;
+        let ended = self.agents.list.iter().position(Agent::has_ended);
+        let node = ended.context("the agent that ended")?;
         self.failures.push(sentence);
         self.agents.kill(node)?;
         self.health[node] = Health::Killed(Instant::now());

@@ -648,7 +648,7 @@ impl Agent {
     }
 
     /// Whether the agent was started and has exited by itself.
-    fn has_ended(&self) -> bool {
+    pub fn has_ended(&self) -> bool {
         let threads = self.threads();
         // A process that `Agents::first_dead` has reaped has no threads.
         self.runs() && (threads.is_empty() || threads.iter().any(|thread| thread.state == 'Z'))

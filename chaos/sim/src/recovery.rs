@@ -217,8 +217,8 @@ fn recover_with(
         let is_harmless = |note: &String| {
             // Only a catalog knows a second pool.
             let lacks_pool =
-                catalog.is_none() && cluster.plan.tiers.is_some() && note.contains("its pool is unknown");
-            lacks_pool || note.contains("root is incomplete") || note.contains("may be a deleted volume")
+                catalog.is_none() && cluster.plan.tiers.is_some() && note.contains(recovery::POOL_UNKNOWN);
+            lacks_pool || note.contains(recovery::ROOT_INCOMPLETE) || note.contains(recovery::MAY_BE_DELETED)
         };
         if finding
             .is_none_or(|found| found.verdict > Verdict::Doubtful || !found.notes.iter().all(is_harmless))

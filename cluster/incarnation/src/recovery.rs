@@ -37,6 +37,14 @@ pub use scanning::{DeviceScanner, Scanner, scan_and_plan};
 use scanning::{Partial, Unscanned};
 use topology::Topology;
 
+/// The note on a volume that no record lists.
+pub const MAY_BE_DELETED: &str = "no record says that it still existed, so it may be a deleted volume";
+/// The note on a volume whose pool no catalog has. The name of its new pool follows.
+pub const POOL_UNKNOWN: &str = "its pool is unknown, so it goes into";
+/// The note on a volume whose newest root was abandoned or is damaged.
+pub const ROOT_INCOMPLETE: &str =
+    "its newest root is incomplete; if it was ever complete, writes after the one before it may be lost";
+
 /// The gap between the highest ID or epoch that was found and the first new one. The values in between may have been used on
 /// drives that are missing.
 const ID_GAP: u64 = 1 << 24;
@@ -252,9 +260,7 @@ fn attempt<'a>(
                 }
             };
             if !expected.contains(&id) {
-                finding
-                    .notes
-                    .push("no record says that it still existed, so it may be a deleted volume".into());
+                finding.notes.push(MAY_BE_DELETED.into());
             }
             if choices.without.contains(&finding.name) || choices.without.contains(&id.to_string()) {
                 finding.verdict = Verdict::LeftOut;
@@ -390,9 +396,7 @@ fn examine(
     }
     if topology.pool(record.pool).is_none() {
         let pool = &topology.catalog.pools[0];
-        finding
-            .notes
-            .push(format!("its pool is unknown, so it goes into {}", pool.name));
+        finding.notes.push(format!("{POOL_UNKNOWN} {}", pool.name));
         record.pool = pool.id;
     }
     Some(Chosen {

@@ -84,12 +84,12 @@ fn invalid_configuration(error: &anyhow::Error) -> Finding {
 
 fn check_configuration(file: &Path) -> Vec<Finding> {
     let checked = preflight::check(file).and_then(|checked| checked.config.check_rdma().map(|()| checked));
-    let mut warnings = match checked {
-        Ok(checked) => checked.warnings,
+    let (mut warnings, of_drives) = match checked {
+        Ok(checked) => (checked.warnings, checked.drive_warnings),
         Err(error) => return vec![invalid_configuration(&error)],
     };
     // Each drive has findings of its own.
-    warnings.retain(|warning| !warning.starts_with("drive /"));
+    warnings.drain(of_drives);
     if warnings.is_empty() {
         return vec![Finding::ok(
             "configuration",

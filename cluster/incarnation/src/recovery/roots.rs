@@ -111,7 +111,7 @@ pub(super) async fn newest(
         if newest_stripe != decodable.map(|pointer| pointer.stripe.0)
             && newest_stripe <= Some(log.closed_through)
         {
-            doubts.push("its newest root is incomplete; if it was ever complete, writes after the one before it may be lost".into());
+            doubts.push(super::ROOT_INCOMPLETE.into());
         }
         let Some(pointer) = decodable else {
             if has_served {

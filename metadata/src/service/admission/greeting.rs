@@ -15,12 +15,14 @@ use weft_proto::grpc::metadata::admission_client::AdmissionClient;
 use weft_proto::grpc::metadata::metadata_client::MetadataClient as MetadataStub;
 use weft_proto::grpc::metadata::{GreetReply, GreetRequest, NodeRecord, QueryRequest, admission_server};
 use weft_proto::id::NodeId;
+use weft_security::Denial;
 use weft_state::Level;
 use weft_state::map::{NodeState, node_of};
 
 use super::migration::Migration;
 use super::verdict::{Round, Verdict, position};
 use super::{Exclusion, LIVE_ELSEWHERE_TIMEOUT, record};
+use crate::access::denial_reason;
 use crate::belonging::{self, For};
 use crate::client::{self, MetadataClient};
 use crate::raft::types::LogId;
@@ -121,7 +123,7 @@ impl Greeter {
                 }
                 // Once it takes part, its own progress looks like evidence.
                 Verdict::Outdated(evidence) if gate.is_held() => gate.outdate(evidence),
-                Verdict::TooFewReplies if warns && round.is_revoked() => tracing::error!(
+                Verdict::TooFewReplies if warns && round.is_revoked => tracing::error!(
                     example = round.failure,
                     "the cluster has revoked this node's certificate, as `weft node remove` does; stop this agent. To \
                      use the server again, remove its data_dir and join it as a new one"
@@ -199,6 +201,7 @@ impl Greeter {
                     // A refusal says more than silence.
                     if round.failure.is_none() || status.code() == belonging::REFUSED {
                         round.failure = Some(format!("{other} {}", client::reason(&status)));
+                        round.is_revoked = denial_reason(&status) == Some(Denial::Revoked.reason());
                     }
                 }
             }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use weft_proto::grpc::metadata::{GreetReply, LogPosition, NodeRecord};
 use weft_proto::id::IncarnationId;
-use weft_security::Denial;
 use weft_state::Level;
 use weft_state::map::node_of;
 
@@ -27,6 +26,8 @@ pub(super) struct Round {
     pub(super) first_release: Option<String>,
     /// Why some address has not replied, for the log.
     pub(super) failure: Option<String>,
+    /// Whether that failure is a denial of this node's revoked certificate.
+    pub(super) is_revoked: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,13 +47,6 @@ pub(super) enum Verdict {
 }
 
 impl Round {
-    pub(super) fn is_revoked(&self) -> bool {
-        let reason = Denial::Revoked.to_string();
-        self.failure
-            .as_ref()
-            .is_some_and(|failure| failure.contains(&reason))
-    }
-
     pub(super) fn verdict(&self) -> Verdict {
         // Of two copies, the one at the address in the map stays.
         let mut copies = self.replies.iter().filter(|(_, reply)| self.is_own_node(reply));

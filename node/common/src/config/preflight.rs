@@ -4,6 +4,7 @@ mod files;
 
 use std::io::{Seek as _, SeekFrom};
 use std::net::{SocketAddr, TcpListener};
+use std::ops::Range;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
@@ -26,6 +27,9 @@ pub struct Checked {
     /// What may keep an agent on this machine from starting or from serving all its drives. These are not errors,
     /// because a file may be checked before its server is prepared, or on another machine.
     pub warnings: Vec<String>,
+    /// The indices of the warnings about drives.
+    #[serde(skip)]
+    pub drive_warnings: Range<usize>,
 }
 
 /// Checks the configuration in `file`.
@@ -51,6 +55,7 @@ pub fn check(file: &Path) -> anyhow::Result<Checked> {
         file.display(),
         config.data_dir.display()
     );
+    let first_drive_warning = warnings.len();
     for (index, drive) in config.drives.iter().enumerate() {
         let shown = drive.path.display();
         let mut earlier = config.drives[..index].iter();
@@ -63,6 +68,7 @@ pub fn check(file: &Path) -> anyhow::Result<Checked> {
             warnings.push(format!("drive {shown}: {error:#}"));
         }
     }
+    let drive_warnings = first_drive_warning..warnings.len();
     warnings.extend(files::warnings(&config));
     if let Err(error) = config.guests.ids() {
         warnings.push(format!("{error:#}"));
@@ -81,6 +87,7 @@ pub fn check(file: &Path) -> anyhow::Result<Checked> {
         nvme_address: config.nvme_address(),
         config,
         warnings,
+        drive_warnings,
     })
 }
 
