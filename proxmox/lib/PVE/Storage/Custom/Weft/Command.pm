@@ -45,6 +45,13 @@ sub run_unless_refused ($self, @arguments) {
     return $ended->{status} >> 8 == $REFUSED ? undef : $self->_result($ended);
 }
 
+# Like `run`, but returns undef if the error has one of the `@$codes`.
+sub run_unless_error ($self, $codes, @arguments) {
+    my $ended = $self->_wait($self->_start({}, '--json', @arguments));
+    my $code  = $ended->{status} >> 8 == $REFUSED ? decode_json($ended->{output})->{code} : q{};
+    return (grep { $_ eq $code } @{$codes}) ? undef : $self->_result($ended);
+}
+
 # Like `run`, for a command that leaves a process behind. In a scope of its own, that process outlives the caller's service.
 # After a refusal the command is repeated with the option that `$remedy` returns.
 sub run_in_scope ($self, $remedy, @arguments) {

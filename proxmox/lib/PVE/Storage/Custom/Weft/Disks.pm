@@ -177,9 +177,7 @@ sub create_guaranteed ($self, $name, $bytes, $may_exceed) {
         return if $self->{weft}->run_unless_refused(@arguments);
     }
     return $self->create_thin($name, $bytes) if $may_exceed;
-    return if eval { $self->{weft}->run(@arguments) };
-    my $error = $@ =~ s/\s+\z//r;
-    die "$error\n" if $error !~ /guarantee|level/;
+    return if $self->{weft}->run_unless_error([qw(no_room needs_level)], @arguments);
     my ($wanted_mib, $free_mib) = (whole_mebibytes($bytes) / $MIB, int(($self->space)[1] / $MIB));
     die "a disk of $wanted_mib MiB exceeds the space that pool $self->{pool} can guarantee ($free_mib MiB are free); create a smaller "
         . "disk and resize it, or run `pvesm set $self->{storeid} --weft-oversize 1`\n";
