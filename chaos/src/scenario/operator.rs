@@ -210,7 +210,7 @@ fn delete_all(cluster: &mut Cluster, shell: &Shell, directory: &Path) -> anyhow:
     }
     // An entry with clones stays until they are purged.
     cluster.wait_until("the trash is empty", |_| {
-        let entries: Vec<Json> = serde_json::from_slice(&shell.insist("trash list --json", None)?)?;
+        let entries: Vec<Json> = serde_json::from_slice(&shell.insist("trash list", None)?)?;
         for entry in &entries {
             let name = entry["entry"]
                 .as_str()
@@ -230,8 +230,7 @@ fn delete_all(cluster: &mut Cluster, shell: &Shell, directory: &Path) -> anyhow:
             && cluster.observer.chunk_bytes()?.values().sum::<u64>() == cluster.observer.band_bytes()?)
     })?;
     shell.insist("backup verify", None)?;
-    while let Some(backup) =
-        serde_json::from_slice::<Vec<Json>>(&shell.insist("backup list --json", None)?)?.first()
+    while let Some(backup) = serde_json::from_slice::<Vec<Json>>(&shell.insist("backup list", None)?)?.first()
     {
         shell.insist(
             &format!(

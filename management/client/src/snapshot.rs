@@ -6,7 +6,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::time::Instant;
-use weft_message::message;
+use weft_message::{Reason, message};
 use weft_proto::grpc::admin::CountSnapshotsRequest;
 use weft_proto::id::{SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
@@ -342,6 +342,7 @@ impl Client {
             return Err(Error::refused(format!(
                 "the revert of volume {volume} did not finish within {seconds} s and is still in progress"
             ))
+            .because(Reason::InProgress)
             .with_hint(message!("see `weft health`")));
         }
         Ok(SnapshotInfo::new(&map, found, snapshot, known))

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use weft_message::message;
+use weft_message::{Reason, message};
 use weft_proto::filter;
 use weft_state::map::Volume;
 use weft_state::model::{Kind, Operation};
@@ -138,7 +138,10 @@ impl Client {
             .is_some_and(|now| now.is_none_or(|filling| filling.writer != 0))
         {
             let message = format!("another import or restore is creating volume {}", filling.name);
-            return Err(Error::refused(message).with_hint("choose another name"));
+            let name = filling.name.clone();
+            return Err(Error::refused(message)
+                .because(Reason::NameTaken { name })
+                .with_hint("choose another name"));
         }
         Ok(())
     }

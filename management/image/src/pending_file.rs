@@ -15,7 +15,10 @@ const PREFIX: &str = ".weft-export-";
 const SUFFIX: &str = ".partial";
 
 pub(crate) fn exists_error() -> io::Error {
-    io::Error::other("it exists; choose another name, or overwrite it with --force")
+    io::Error::new(
+        io::ErrorKind::AlreadyExists,
+        "it exists; choose another name, or overwrite it with --force",
+    )
 }
 
 pub(crate) struct PendingFile {

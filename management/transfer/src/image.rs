@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use weft_client::{Client, Error, ErrorKind, Result, VolumeOptions};
 use weft_image::{Input, Opening, Options, Reader, Summary, Writer};
-use weft_message::{Message, message};
+use weft_message::{Message, Reason, message};
 
 use crate::export::{self, Export, Sink};
 use crate::import::{self, BATCH_CHUNKS, Image, Import};
@@ -175,10 +175,12 @@ impl ImageFile<'_> {
         work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
     ) -> Result<T> {
         on_thread(work).await.map_err(|error| {
-            Error::new(
-                ErrorKind::Other,
-                format!("cannot write {}: {error}", self.path.display()),
-            )
+            let name = self.path.display().to_string();
+            let failure = Error::new(ErrorKind::Other, format!("cannot write {name}: {error}"));
+            match error.kind() {
+                std::io::ErrorKind::AlreadyExists => failure.because(Reason::NameTaken { name }),
+                _ => failure,
+            }
         })
     }
 

@@ -4,7 +4,7 @@ use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use weft_client::{
     CHUNK_BYTES, Client, Error, Result, UnfinishedVolume, VolumeOptions, VolumeSpec, format_bytes, validate,
 };
-use weft_message::{Message, message};
+use weft_message::{Message, Reason, message};
 
 use crate::{DEPTH, Log, Observer, is_zero};
 
@@ -49,7 +49,10 @@ pub(crate) async fn check_name(client: &Client, name: &str) -> Result<()> {
     if client.map_with(name).await?.volume_named(name).is_some() {
         return Err(Error::refused(format!(
             "volume {name} exists; an import creates a new volume, so choose another name"
-        )));
+        ))
+        .because(Reason::NameTaken {
+            name: name.to_owned(),
+        }));
     }
     Ok(())
 }

@@ -108,9 +108,7 @@ impl Operator {
     }
 
     fn json(&self, line: &str) -> anyhow::Result<Json> {
-        Ok(serde_json::from_slice(
-            &self.shell.insist(&format!("{line} --json"), None)?,
-        )?)
+        Ok(serde_json::from_slice(&self.shell.insist(line, None)?)?)
     }
 
     fn attach(&self, source: &str) -> anyhow::Result<Nqn> {
@@ -188,7 +186,7 @@ impl Operator {
         let name = self.with_file(&image, |this, name, file| {
             this.interrupt(
                 &format!("volume import {file} {name} --block-bytes 4096 {options}"),
-                Some("choose another name"),
+                Some("name_taken"),
             )
         })?;
         self.volumes.insert(name, image);
@@ -215,7 +213,7 @@ impl Operator {
     fn export(&mut self, volume: &str) -> anyhow::Result<()> {
         let file = format!("{IMAGES}/{}", self.new_name());
         let states = self.while_writing(volume, |this| {
-            this.interrupt(&format!("volume export {volume} {file}"), Some("it exists"))
+            this.interrupt(&format!("volume export {volume} {file}"), Some("name_taken"))
         })?;
         self.check_file(&file, &states)
     }
@@ -227,7 +225,7 @@ impl Operator {
         let export = std::thread::spawn(move || shell.attempt(&line, None));
         std::thread::sleep(Duration::from_millis(self.random.random_range(0..400)));
         self.shell
-            .insist(&format!("volume delete {volume} --force"), Some("not found"))?;
+            .insist(&format!("volume delete {volume} --force"), Some("not_found"))?;
         let image = self.volumes.remove(volume).expect("the operator's volume");
         if export
             .join()
@@ -246,8 +244,7 @@ impl Operator {
             "backup create {volume} --name {name} {}",
             self.one_of(&["", "", "--full"])
         );
-        let states =
-            self.while_writing(volume, |this| this.interrupt(&line, Some("exists; give another")))?;
+        let states = self.while_writing(volume, |this| this.interrupt(&line, Some("name_taken")))?;
         self.backups.insert(format!("{volume}@{name}"), states);
         Ok(())
     }
@@ -260,10 +257,7 @@ impl Operator {
 
     fn restore_one(&mut self, backup: &str, allowed: &[Image]) -> anyhow::Result<()> {
         let name = self.new_name();
-        self.interrupt(
-            &format!("backup restore {backup} {name}"),
-            Some("choose another name"),
-        )?;
+        self.interrupt(&format!("backup restore {backup} {name}"), Some("name_taken"))?;
         let image = self.check(&name, allowed)?;
         self.volumes.insert(name, image);
         Ok(())
@@ -288,7 +282,7 @@ impl Operator {
         }
         self.shell.insist(
             &format!("backup schedule remove {volume} -r {REPOSITORY}"),
-            Some("not found"),
+            Some("not_found"),
         )?;
         let image = self.volumes[volume].clone();
         self.restore_one(volume, &[image])
@@ -309,9 +303,9 @@ impl Operator {
         self.shell.expect(&format!("volume delete {volume} --force"), 4)?;
         self.check(&snapshot, &[image])?;
         self.shell
-            .insist(&format!("snapshot release {snapshot}"), Some("not found"))?;
+            .insist(&format!("snapshot release {snapshot}"), Some("not_found"))?;
         self.shell
-            .insist(&format!("snapshot delete {snapshot} --force"), Some("not found"))
+            .insist(&format!("snapshot delete {snapshot} --force"), Some("not_found"))
             .map(drop)
     }
 

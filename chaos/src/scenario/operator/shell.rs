@@ -13,14 +13,20 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::{BACKUP_KEY, REPOSITORY};
 use crate::scenario::cluster::{Cluster, WAIT_LIMIT};
 
-/// What a command may say when it fails for a reason that passes.
-const TRANSIENT: [&str; 5] = [
+/// The codes of errors whose cause passes.
+const TRANSIENT_CODES: [&str; 2] = ["repository_locked", "in_progress"];
+/// The words of such errors that have only a general code.
+const TRANSIENT_WORDS: [&str; 3] = [
     "missing drives leave part of",
-    "is using the repository",
     "try again",
-    "still in progress",
     "could not be taken within",
 ];
+
+/// Returns whether a command with `--json` has failed with the error `code`.
+fn has_code(output: &Output, code: &str) -> bool {
+    let printed = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<serde_json::Value>();
+    printed.map_while(Result::ok).any(|value| value["code"] == code)
+}
 
 #[derive(Clone)]
 pub(super) struct Shell {
@@ -91,14 +97,15 @@ impl Shell {
         Ok(output)
     }
 
-    /// Repeats `line` while it fails for a reason that passes, and returns its last outcome.
+    /// Repeats `line` with `--json` while it fails for a reason that passes, and returns its last outcome.
     fn conclude(&self, line: &str) -> anyhow::Result<Output> {
         let started = Instant::now();
         loop {
-            let output = self.attempt(line, None)?;
+            let output = self.attempt(&format!("{line} --json"), None)?;
             let said = String::from_utf8_lossy(&output.stderr);
-            let is_transient =
-                output.status.code() == Some(5) || TRANSIENT.iter().any(|text| said.contains(text));
+            let is_transient = output.status.code() == Some(5)
+                || TRANSIENT_CODES.iter().any(|code| has_code(&output, code))
+                || TRANSIENT_WORDS.iter().any(|text| said.contains(text));
             if output.status.success() || !is_transient || started.elapsed() > WAIT_LIMIT {
                 return Ok(output);
             }
@@ -106,12 +113,12 @@ impl Shell {
         }
     }
 
-    /// Runs a command that has to succeed, or to say `if_done` because an earlier attempt has taken effect.
+    /// Runs a command that has to succeed, or to fail with the code `if_done` because an earlier attempt has taken effect.
     pub(super) fn insist(&self, line: &str, if_done: Option<&str>) -> anyhow::Result<Vec<u8>> {
         let output = self.conclude(line)?;
         let said = String::from_utf8_lossy(&output.stderr);
         ensure!(
-            output.status.success() || if_done.is_some_and(|text| said.contains(text)),
+            output.status.success() || if_done.is_some_and(|code| has_code(&output, code)),
             "`weft {line}` has failed: {said}"
         );
         Ok(output.stdout)

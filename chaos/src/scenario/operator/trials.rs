@@ -82,7 +82,7 @@ pub(super) fn run(cluster: &mut Cluster, shell: &Shell) -> anyhow::Result<()> {
 
 impl Trials<'_> {
     fn json(&self, line: &str) -> anyhow::Result<Json> {
-        let output = self.shell.insist(&format!("{line} --json"), None)?;
+        let output = self.shell.insist(line, None)?;
         Ok(serde_json::from_slice(&output)?)
     }
 
@@ -251,7 +251,7 @@ impl Trials<'_> {
         let shell = self.shell;
         self.cluster.wait_until("the scheduled backup is made", |_| {
             std::thread::sleep(std::time::Duration::from_secs(1));
-            let listed = shell.insist(&format!("backup schedule list {name} --json"), None)?;
+            let listed = shell.insist(&format!("backup schedule list {name}"), None)?;
             Ok(serde_json::from_slice::<Json>(&listed)?[0]["state"] == "ok")
         })?;
         let before = backups(self)?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Serialize;
-use weft_message::{Message, message};
+use weft_message::{Message, Reason, message};
 use weft_proto::id::VolumeId;
 use weft_state::map::Volume;
 use weft_state::model::Operation;
@@ -77,7 +77,7 @@ impl Client {
             let seconds = self.timeout.as_secs();
             return Err(Error::refused(format!(
                 "{what} did not finish within {seconds} s and is still in progress"
-            ))
+            )).because(Reason::InProgress)
             .with_hint(
                 message!("`weft health` says why a volume is not served; then repeat the command, or take a lost volume out with `weft \
                  replication delete NAME --volume VOLUME --force`"),

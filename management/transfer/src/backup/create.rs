@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use weft_backup::{BackupName, CHUNK_BYTES, Description, Entry, Manifest, Origin, Repository, Source};
 use weft_client::{ByteRange, Client, Contents, Error, Reference, Result, SnapshotReader, validate};
-use weft_message::message;
+use weft_message::{Reason, message};
 use weft_proto::id::SnapshotId;
 use weft_state::ClusterMap;
 use weft_state::Scope;
@@ -191,10 +191,13 @@ impl<'a> Job<'a> {
             .iter()
             .find(|entry| entry.is_complete && name.as_ref() == Some(&entry.name.name))
         {
-            return Err(Error::refused(message!(
-                "backup {} exists; give another --name",
-                taken.name
-            )));
+            return Err(
+                Error::refused(message!("backup {} exists; give another --name", taken.name)).because(
+                    Reason::NameTaken {
+                        name: taken.name.to_string(),
+                    },
+                ),
+            );
         }
         let own = entries
             .iter()

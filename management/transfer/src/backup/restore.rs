@@ -9,7 +9,7 @@ use weft_client::{
     ByteRange, Client, Error, Original, Reference, Result, UnfinishedVolume, VolumeOptions, VolumeSpec,
     format_bytes, validate,
 };
-use weft_message::{Message, message};
+use weft_message::{Message, Reason, message};
 use weft_proto::id::PoolId;
 use weft_state::ClusterMap;
 use weft_state::settings::Derivation;
@@ -207,9 +207,12 @@ impl Backups {
         let backup = &manifest.description;
         let map = client.map_with(name).await?;
         if map.volume_named(name).is_some() {
-            return refused(message!(
-                "volume {name} exists; a restore creates a new volume, so choose another name"
-            ));
+            return refused(
+                message!("volume {name} exists; a restore creates a new volume, so choose another name")
+                    .because(Reason::NameTaken {
+                        name: name.to_owned(),
+                    }),
+            );
         }
         let wants_newest = choice.source.is_some_and(|source| source.snapshot.is_none());
         let newer = async { Ok(newer_under_other_name(&repository, backup).await) };

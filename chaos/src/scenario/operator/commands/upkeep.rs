@@ -19,10 +19,8 @@ impl Operator {
             "--pool default"
         };
         let line = format!("volume set {volume} {change}");
-        self.while_writing(volume, |this| {
-            this.shell.insist(&line, Some("not moving")).map(drop)
-        })
-        .map(drop)
+        self.while_writing(volume, |this| this.shell.insist(&line, None).map(drop))
+            .map(drop)
     }
 
     pub(super) fn move_to_another_node(&mut self, volume: &str) -> anyhow::Result<()> {
@@ -51,16 +49,16 @@ impl Operator {
     pub(super) fn rename(&mut self, volume: &str) -> anyhow::Result<()> {
         let name = self.new_name();
         self.shell
-            .insist(&format!("volume rename {volume} {name}"), Some("not found"))?;
+            .insist(&format!("volume rename {volume} {name}"), Some("not_found"))?;
         self.take_new_name(volume, name)
     }
 
     pub(super) fn restore_from_the_trash(&mut self, volume: &str) -> anyhow::Result<()> {
         let name = self.new_name();
         self.shell
-            .insist(&format!("volume delete {volume} --force"), Some("not found"))?;
+            .insist(&format!("volume delete {volume} --force"), Some("not_found"))?;
         self.shell
-            .insist(&format!("trash restore {volume} --as {name}"), Some("not found"))?;
+            .insist(&format!("trash restore {volume} --as {name}"), Some("not_found"))?;
         self.take_new_name(volume, name)
     }
 
