@@ -434,7 +434,7 @@ mod tests {
             .apply(futures_util::stream::iter(entries))
             .await
             .unwrap_err();
-        assert!(error.to_string().contains("install the release"), "{error}");
+        weft_message::assert_says!(error, "install the release");
     }
 
     /// [`Applied`] embeds openraft's types, so a new version of the library could change its bytes.

@@ -25,6 +25,7 @@ mod part;
 mod reason;
 #[cfg(test)]
 mod tests;
+pub mod wording;
 
 use std::borrow::Cow;
 use std::fmt;
@@ -101,7 +102,10 @@ impl Message {
     }
 
     /// Appends one part.
-    pub fn push(&mut self, part: Part) {
+    pub fn push(&mut self, mut part: Part) {
+        if let Part::Words(words) = &mut part {
+            wording::reword(words);
+        }
         self.text += &part.to_string();
         match (self.parts.last_mut(), part) {
             (_, Part::Words(words)) if words.is_empty() => {}

@@ -188,7 +188,7 @@ fn a_bootstrap_secret_is_proved_in_both_directions() {
         std::fs::write(directory.path().join("secret"), text).unwrap();
         BootstrapSecret::load(&directory.path().join("secret"))
     };
-    assert!(load("short").unwrap_err().to_string().contains("at least 20"));
+    weft_message::assert_says!(load("short").unwrap_err(), "at least 20");
     let agent = Identity::default();
     agent.set_waiting(load("0123456789abcdefghij\n").unwrap());
     let attempts = |texts: &[&str], is_proxy, is_local| {

@@ -353,7 +353,7 @@ mod tests {
         let error = decode_query::<Input>(b"size=1048576&size=2097152")
             .unwrap_err()
             .error;
-        assert!(error.contains("size"), "{error}");
+        weft_message::assert_says!(error, "size");
     }
 
     #[test]
@@ -378,7 +378,7 @@ mod tests {
             ("", "missing field `size`"),
         ] {
             let error = decode_json::<Input>(body.as_bytes()).unwrap_err().error;
-            assert!(error.contains(expected), "{body}: {error}");
+            weft_message::assert_says!(error, expected);
         }
     }
 }

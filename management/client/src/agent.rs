@@ -205,7 +205,8 @@ mod tests {
             (Code::Internal, ErrorKind::Other),
         ] {
             let error = reply::<()>("a:1", Err(tonic::Status::new(code, "why"))).unwrap_err();
-            assert_eq!((error.kind(), error.message().as_str()), (kind, "why"));
+            assert_eq!(error.kind(), kind);
+            weft_message::assert_says!(error.message(), "^why$");
         }
     }
 }

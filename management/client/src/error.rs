@@ -286,15 +286,15 @@ mod tests {
     fn not_found_lists_the_existing_objects() {
         let error = Error::not_found("volume", "c", ["a", "b"].iter());
         assert_eq!(error.kind(), ErrorKind::NotFound);
-        assert_eq!(error.to_string(), "volume `c` not found; volumes: a, b");
+        weft_message::assert_says!(error, "^volume `c` not found; volumes: a, b$");
         let error = Error::not_found("pool", "p", std::iter::empty::<&str>());
-        assert_eq!(error.to_string(), "pool `p` not found; pools: none");
+        weft_message::assert_says!(error, "^pool `p` not found; pools: none$");
     }
 
     #[test]
     fn the_hint_is_displayed_but_is_not_part_of_the_message() {
         let error = Error::refused("volume v is in use").with_hint("use --force");
-        assert_eq!(*error.message(), "volume v is in use");
-        assert_eq!(error.to_string(), "volume v is in use: use --force");
+        weft_message::assert_says!(error.message(), "^volume v is in use$");
+        weft_message::assert_says!(error, "^volume v is in use: use --force$");
     }
 }

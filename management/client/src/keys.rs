@@ -262,11 +262,7 @@ mod tests {
             error: None,
         }];
         let hint = check_is_new(&map, &nodes[0].keys[0], &nodes).unwrap_err();
-        assert!(
-            hint.to_string()
-                .contains("if retired is a retired key, remove it"),
-            "{hint}"
-        );
+        weft_message::assert_says!(hint, "if retired is a retired key, remove it");
         let services = serde_json::json!({ "key": { "cluster_key": "former", "wrapped": "" } });
         map.volumes.values_mut().next().unwrap().services = serde_json::from_value(services).unwrap();
         check_is_new(&map, &nodes[0].keys[0], &nodes).unwrap();

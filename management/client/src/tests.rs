@@ -227,10 +227,10 @@ fn a_guest_keeps_the_nqn_of_the_first_name_of_its_volume() {
 #[test]
 fn refusals_use_names_and_fall_back_to_ids() {
     let refusal = Refusal::NodeIsDown(NodeId(1));
-    assert_eq!(refusal::to_error(&refusal, &map()).message(), "node a is down");
-    assert_eq!(
+    weft_message::assert_says!(refusal::to_error(&refusal, &map()).message(), "^node a is down$");
+    weft_message::assert_says!(
         refusal::to_error(&refusal, &ClusterMap::default()).message(),
-        "node n1 is down"
+        "^node n1 is down$"
     );
 }
 

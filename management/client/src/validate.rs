@@ -97,6 +97,7 @@ mod tests {
     use std::ffi::OsStr;
     use std::os::unix::ffi::OsStrExt as _;
 
+    use weft_message::assert_says;
     use weft_proto::units::MIB;
 
     use super::*;
@@ -124,7 +125,7 @@ mod tests {
             &"x".repeat(NAME_BYTES_MAX + 1),
         ] {
             let error = name("volume name", bad).unwrap_err();
-            assert!(error.message().starts_with(&format!("volume name `{bad}`")));
+            assert_says!(error.message(), format!("^volume name `{bad}`"));
         }
         assert!(cluster_name(&"x".repeat(64)).is_ok() && cluster_name(&"x".repeat(65)).is_err());
     }
@@ -135,13 +136,10 @@ mod tests {
             assert_eq!(address(good), Ok(()));
         }
         for bad in [":7420", "::1", "http://server:7420", "a b:1"] {
-            assert!(
-                address(bad).unwrap_err().message().contains("[IPV6]:PORT"),
-                "{bad}"
-            );
+            assert_says!(address(bad).unwrap_err().message(), "[IPV6]:PORT");
         }
-        assert!(address("server").unwrap_err().message().contains("server:7420"));
-        assert!(address("server:65536").unwrap_err().message().contains("range"));
+        assert_says!(address("server").unwrap_err().message(), "server:7420");
+        assert_says!(address("server:65536").unwrap_err().message(), "range");
     }
 
     #[test]

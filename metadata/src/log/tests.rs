@@ -431,12 +431,7 @@ fn a_record_of_a_later_version_is_refused_and_not_erased() {
         let path = directory.path().join("0000000000000001.wal");
         std::fs::write(&path, &segment).unwrap();
         let error = LogStore::open(directory.path(), 4096).unwrap_err();
-        assert!(
-            error
-                .to_string()
-                .contains("version 2, written by a later release"),
-            "{error}"
-        );
+        weft_message::assert_says!(error, "version 2, written by a later release");
         assert_eq!(std::fs::read(&path).unwrap(), segment);
     }
 }

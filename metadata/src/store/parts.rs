@@ -308,7 +308,7 @@ mod tests {
 
         let files = Files::open(copy.path()).unwrap();
         let error = load(&files.tree().unwrap(), None).unwrap_err();
-        assert_eq!(error.to_string(), "its last write was interrupted");
+        weft_message::assert_says!(error, "^its last write was interrupted$");
         drop(files);
         let (parts, _) = Parts::open(copy.path(), None, 1).unwrap();
         assert!(parts.files.tree().unwrap().is_empty());

@@ -94,12 +94,7 @@ fn a_client_cannot_stamp_a_command() {
     let cluster = Cluster::start(1, 1, Timing::default());
     let stamped = Command::SetVoters { voters: 3 }.stamped(weft_state::Level::MAX, Stamp::default());
     let refused = cluster.ask(|client| async move { client.propose(stamped).await });
-    assert!(
-        refused
-            .unwrap_err()
-            .to_string()
-            .contains("only the leader stamps")
-    );
+    weft_message::assert_says!(refused.unwrap_err(), "only the leader stamps");
 }
 
 #[test]

@@ -27,9 +27,9 @@ fn an_oversized_proposal_is_refused_and_later_commands_are_committed() {
 
     let refusal = propose((16 << 20) + 1);
     assert_eq!(refusal.code(), Code::InvalidArgument, "{refusal}");
-    assert_eq!(
+    weft_message::assert_says!(
         refusal.message(),
-        "a command of 16777217 bytes; at most 16777216 go to all members"
+        "^a command of 16777217 bytes; at most 16777216 go to all members$"
     );
     // More than a gRPC message may have.
     let refusal = propose((64 << 20) + 1);

@@ -752,10 +752,7 @@ fn a_voter_that_lost_its_files_votes_again_as_somebody_else() {
     let start = MetadataService::start(Config::new(directory, member(cluster.members[lost].node, 0)));
     let advice = runtime().block_on(start).unwrap_err().to_string();
     let named = format!("move {} away", directory.display());
-    assert!(
-        advice.contains("the snapshot is damaged") && advice.contains(&named),
-        "{advice}"
-    );
+    weft_message::assert_says!(advice, "the snapshot is damaged", named);
     std::fs::remove_dir_all(directory).unwrap();
     cluster.members[lost].data_dir = 1;
     cluster.members[lost].start(Timing::default());
@@ -854,11 +851,6 @@ fn a_new_cluster_is_at_the_highest_level_and_clients_cannot_propose_a_level() {
     };
     let batch = Command::Batch(vec![raise]);
     let refused = cluster.ask(|client| async move { client.propose(batch).await });
-    assert!(
-        refused
-            .unwrap_err()
-            .to_string()
-            .contains("only the leader proposes a level")
-    );
+    weft_message::assert_says!(refused.unwrap_err(), "only the leader proposes a level");
     assert_eq!(cluster.map().level, weft_state::Level::MAX);
 }

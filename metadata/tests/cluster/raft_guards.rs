@@ -447,5 +447,5 @@ fn member_whose_state_is_behind_its_purged_log_does_not_start() {
     let start = MetadataService::start(Config::new(directory, member(NodeId(1), 0)));
     let error = runtime().block_on(start).unwrap_err();
     assert!(matches!(error, ServiceError::Damaged { .. }), "{error}");
-    assert!(error.to_string().contains("the snapshot is missing"), "{error}");
+    weft_message::assert_says!(error, "the snapshot is missing");
 }

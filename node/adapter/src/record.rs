@@ -173,11 +173,7 @@ mod tests {
             .map(|record| record.protocol)
             .collect();
         assert_eq!(protocols, [Protocol::VfioUser, Protocol::VhostUser]);
-        assert!(read(text, Some("other")).unwrap_err().contains("cannot change"));
-        assert!(
-            read(r#"{"format":2}"#, None)
-                .unwrap_err()
-                .contains("has format 2")
-        );
+        weft_message::assert_says!(read(text, Some("other")).unwrap_err(), "cannot change");
+        weft_message::assert_says!(read(r#"{"format":2}"#, None).unwrap_err(), "has format 2");
     }
 }

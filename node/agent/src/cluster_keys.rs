@@ -273,12 +273,12 @@ mod tests {
         assert!(!keys.is_unstored(&ids[0]));
         std::fs::write(&file, "ab".repeat(31)).unwrap();
         let error = format!("{:#}", keys.load().unwrap_err());
-        assert!(
-            error.contains("line 1 is not a key") && !error.contains("abab"),
-            "{error}"
-        );
+        weft_message::assert_says!(error, "line 1 is not a key", "!abab");
         assert!(keys.is_unstored(&ids[0]));
         assert!(keys.get(&ids[0]).is_some() && keys.get("0").is_none());
-        assert!(format!("{:#}", of_command("exit 3").load().unwrap_err()).contains("exit status: 3"));
+        weft_message::assert_says!(
+            format!("{:#}", of_command("exit 3").load().unwrap_err()),
+            "exit status: 3"
+        );
     }
 }

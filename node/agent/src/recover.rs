@@ -247,9 +247,6 @@ mod tests {
         let clocks = [("s1", now + day), ("s2", now - 400 * day), ("s3", now + 2 * day)];
         compare_clocks(now, clocks.into_iter().take(1)).unwrap();
         let message = compare_clocks(now, clocks.into_iter()).unwrap_err().to_string();
-        assert!(
-            message.contains(": s2 is 400 days behind, s3 is 2 days ahead;"),
-            "{message}"
-        );
+        weft_message::assert_says!(message, ": s2 is 400 days behind, s3 is 2 days ahead;");
     }
 }

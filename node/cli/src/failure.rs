@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use weft_client::{Error, ErrorData, ErrorKind};
-use weft_message::{Reason, shorten};
+use weft_message::{Message, Reason, shorten};
 
 use crate::exit::Exit;
 use crate::output::Output;
@@ -47,7 +47,7 @@ impl Failure {
             Self::Error(exit, message) => {
                 let error = Error::new(ErrorKind::Other, "").because(reason_of(exit));
                 let lines = Vec::from_iter(message.split('\n').map(shorten));
-                (exit, lines.join("\n"), error.data())
+                (exit, Message::from(lines.join("\n")).into(), error.data())
             }
         };
         // With --json, the error also goes to standard output.

@@ -352,7 +352,7 @@ mod tests {
             (r#"{"drive": [null]}"#, "drive"),
         ] {
             let error = format!("{:#}", configure(settings).unwrap_err());
-            assert!(error.contains(named), "{error}");
+            weft_message::assert_says!(error, named);
         }
     }
 

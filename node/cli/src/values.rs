@@ -105,19 +105,21 @@ pub(super) fn parse_budget(text: &str) -> Result<u64, String> {
 
 #[cfg(test)]
 mod tests {
+    use weft_message::assert_says;
+
     use super::*;
 
     #[test]
     fn a_geometry_says_what_is_allowed() {
         assert_eq!(parse_geometry("4+2").unwrap().to_string(), "4+2");
-        assert!(parse_geometry("17+2").unwrap_err().contains("1 to 16 data"));
+        assert_says!(parse_geometry("17+2").unwrap_err(), "1 to 16 data");
         assert!(parse_geometry("4").is_err());
     }
 
     #[test]
     fn only_a_volume_can_do_without_parity() {
         assert_eq!(parse_volume_geometry("3+0"), Ok(Geometry { k: 3, m: 0 }));
-        assert!(parse_geometry("3+0").unwrap_err().contains("no parity"));
+        assert_says!(parse_geometry("3+0").unwrap_err(), "no parity");
         assert!(parse_volume_geometry("0+0").is_err());
     }
 
@@ -126,7 +128,7 @@ mod tests {
         let (command, choices) = (clap::Command::new("weft"), one_of([("on", true), ("off", false)]));
         let parse = |text: &str| choices.parse_ref(&command, None, text.as_ref());
         assert!(parse("On").unwrap() && !parse("OFF").unwrap());
-        assert!(parse("Maybe").unwrap_err().to_string().contains("on, off"));
+        assert_says!(parse("Maybe").unwrap_err(), "on, off");
         for off in ["off", "OFF"] {
             assert_eq!(parse_period(off), Ok(Duration::ZERO));
             assert_eq!((parse_rate_limit(off), parse_budget(off)), (Ok(0), Ok(0)));

@@ -28,7 +28,7 @@ mod tests {
         let last = *all.last().unwrap();
         let pinned = std::thread::spawn(move || {
             for cpu in [CpuSet::MAX_CPU - 1, usize::MAX] {
-                assert!(pin(cpu).unwrap_err().to_string().contains("choose one of ["));
+                weft_message::assert_says!(pin(cpu).unwrap_err(), "choose one of [");
             }
             pin(last).unwrap();
             allowed()

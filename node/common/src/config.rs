@@ -685,6 +685,8 @@ fn refuse_unknown_keys(table_name: &str, table: &toml::Table) -> anyhow::Result<
 mod tests {
     use std::collections::BTreeSet;
 
+    use weft_message::assert_says;
+
     use super::*;
 
     const SMALLEST: &str = "name = \"n1\"\ndata_dir = \"/var/lib/weft\"\n";
@@ -705,21 +707,11 @@ mod tests {
     #[test]
     fn an_unknown_key_is_refused_with_the_nearest_name() {
         let error = Config::parse(&format!("{SMALLEST}nvme_listne = \"127.0.0.1:1\"\n")).unwrap_err();
-        assert_eq!(
-            error.to_string(),
-            "unknown key `nvme_listne`; did you mean `nvme_listen`?"
-        );
+        assert_says!(error, "^unknown key `nvme_listne`; did you mean `nvme_listen`?$");
         let error = Config::parse(&format!("{SMALLEST}[[drive]]\npaht = \"/x\"\n")).unwrap_err();
-        assert_eq!(
-            error.to_string(),
-            "unknown key `drive.paht`; did you mean `path`?"
-        );
+        assert_says!(error, "^unknown key `drive.paht`; did you mean `path`?$");
         let error = Config::parse(&format!("{SMALLEST}zzz = 1\n")).unwrap_err();
-        assert!(
-            error
-                .to_string()
-                .starts_with("unknown key `zzz`; known keys: name, rack")
-        );
+        assert_says!(error, "^unknown key `zzz`; known keys: name, rack");
     }
 
     #[test]
@@ -760,10 +752,7 @@ mod tests {
         let written = toml::to_string(&Config::parse(SMALLEST).unwrap()).unwrap();
         assert!(!written.contains("base_cache_mib"), "{written}");
         let error = Config::parse(&format!("{SMALLEST}[engine]\nbase_cache_mib = 4097\n")).unwrap_err();
-        assert_eq!(
-            error.to_string(),
-            "engine.base_cache_mib is 4097, expected 0 to 4096"
-        );
+        assert_says!(error, "^engine.base_cache_mib is 4097, expected 0 to 4096$");
     }
 
     #[test]
@@ -778,20 +767,14 @@ mod tests {
         let error = Config::parse("name = \"N 1\"\ndata_dir = \"/x\"\n")
             .unwrap_err()
             .to_string();
-        assert!(
-            error.contains("`N 1`") && error.contains("letters, digits"),
-            "{error}"
-        );
+        assert_says!(error, "`N 1`", "letters, digits");
         let error = Config::parse(&format!("{SMALLEST}control_listen = \"10.0.0.1:7420\"\n"))
             .unwrap_err()
             .to_string();
-        assert!(error.contains("nvme_listen = \"127.0.0.1:4420\""), "{error}");
+        assert_says!(error, "nvme_listen = \"127.0.0.1:4420\"");
         let error = Config::parse(&format!("{SMALLEST}[[drive]]\npath = \"/d\"\nclass = \"ssd\"\n"))
             .unwrap_err()
             .to_string();
-        assert!(
-            error.contains("`ssd`") && error.contains("`scm`, `tlc`, `qlc`"),
-            "{error}"
-        );
+        assert_says!(error, "`ssd`", "`scm`, `tlc`, `qlc`");
     }
 }

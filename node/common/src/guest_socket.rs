@@ -215,6 +215,8 @@ mod tests {
 
     use rustix::thread::CapabilitySet;
 
+    use weft_message::assert_says;
+
     use super::*;
     use crate::config::Account;
 
@@ -234,15 +236,15 @@ mod tests {
         };
         let refusal = |name: &str| format!("{:#}", bind(&at(name), &config, true).map(drop).unwrap_err());
         for name in ["new", "stale", "run/../stale", "run/out/new", "run"] {
-            assert!(refusal(name).contains("guests.socket_directories"), "{name}");
+            assert_says!(refusal(name), "guests.socket_directories");
         }
-        assert!(refusal("run/link").contains("is not a socket"));
+        assert_says!(refusal("run/link"), "is not a socket");
         assert!(at("stale").exists() && !at("new").exists());
 
         let listening = bind(&at("run/vm/stale"), &config, true).unwrap();
         assert_eq!(at("run/vm/stale").metadata().unwrap().mode() & 0o777, 0o666);
         UnixStream::connect(at("run/vm/stale")).unwrap();
-        assert!(refusal("run/vm/stale").contains("already in use"));
+        assert_says!(refusal("run/vm/stale"), "already in use");
         drop(listening);
         assert!(!at("run/vm/stale").exists());
         bind(&at("new"), &config, false).unwrap();
@@ -283,7 +285,7 @@ mod tests {
                 )
             };
             let (listener, file) = bind(&path, &owned_by(64055), false).unwrap();
-            assert!(refusal(64055).contains("already in use"));
+            assert_says!(refusal(64055), "already in use");
             assert_eq!(path.metadata().unwrap().uid(), 64055);
             assert_eq!(
                 listener.accept().unwrap_err().kind(),
@@ -291,7 +293,7 @@ mod tests {
             );
             drop(listener);
             std::mem::forget(file);
-            assert!(refusal(64056).contains("may be in use"));
+            assert_says!(refusal(64056), "may be in use");
             bind(&path, &owned_by(64055), false).unwrap();
         };
         std::thread::scope(|scope| scope.spawn(confined).join().unwrap());

@@ -137,12 +137,7 @@ mod tests {
     fn an_input_that_is_missing_or_empty_is_refused_by_name() {
         let folder = tempfile::tempdir().unwrap();
         let missing = folder.path().join("nothing");
-        assert!(Input::open(&missing).unwrap_err().to_string().contains("nothing"));
-        assert!(
-            Input::open(folder.path())
-                .unwrap_err()
-                .to_string()
-                .contains("is empty")
-        );
+        weft_message::assert_says!(Input::open(&missing).unwrap_err(), "nothing");
+        weft_message::assert_says!(Input::open(folder.path()).unwrap_err(), "is empty");
     }
 }

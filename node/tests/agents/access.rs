@@ -8,7 +8,8 @@ use weft_node::local_cluster::{Adapter, Agents};
 use crate::adapter::{usable_paths, with_guest};
 use crate::advice::Advice;
 use crate::common::{
-    HOSTNQN, binary, cluster, expect_refusal, folder, on_host, path_options, run, secure_cluster,
+    HOSTNQN, binary, cluster, expect_error, expect_refusal, folder, on_host, path_options, run,
+    secure_cluster,
 };
 use crate::security::create_credential;
 
@@ -73,14 +74,14 @@ fn running_attachments_get_secrets_and_tls_and_then_all_hosts_need_a_secret() {
     let attachment = |agents: &Agents| adapter.status(agents).unwrap()["attachments"][0].clone();
     let host = attachment(&agents)["host"].clone();
     let secure = format!("adapter secure --adapter-socket {}", adapter.path("control"));
-    expect_refusal(&agents, &secure, 4, "weft security enable");
+    expect_error(&agents, &secure, 4, &["weft security enable"]);
     with_guest(&socket, |goes_on| {
         goes_on(&agents, "the guest runs");
         run(&agents, "security enable");
         let advice = Advice::of(Code::AdapterWithoutSecret, &agents);
-        assert_eq!(
+        weft_message::assert_says!(
             advice.check.action,
-            "run `weft adapter secure` on the server of adapter a"
+            "^run `weft adapter secure` on the server of adapter a$"
         );
         expect_refusal(
             &agents,

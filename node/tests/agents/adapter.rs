@@ -115,7 +115,7 @@ fn a_guest_outlives_its_agent_and_upgrades_of_its_adapter() {
         std::fs::remove_file(&program).unwrap();
         symlink("/bin/false", &program).unwrap();
         let refusal = adapter.upgrade(&agents).unwrap_err().to_string();
-        assert!(refusal.contains("keeps its guests"), "{refusal}");
+        weft_message::assert_says!(refusal, "keeps its guests");
         goes_on(&agents, "after an upgrade to a program that fails");
         std::fs::remove_file(&program).unwrap();
         symlink(binary(), &program).unwrap();
@@ -306,7 +306,7 @@ fn guests_share_the_threads_of_an_adapter(guests: usize, threads: usize) {
         );
         // On a busy machine the commands may take too long.
         while let Err(refusal) = adapter.upgrade(&agents) {
-            assert!(refusal.to_string().contains("keeps its guests"), "{refusal}");
+            weft_message::assert_says!(refusal, "keeps its guests");
         }
         go_on(&agents, "after an upgrade");
         assert_eq!(

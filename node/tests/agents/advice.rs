@@ -15,6 +15,7 @@ use std::process::{Command, Output};
 use serde::Deserialize;
 use serde_json::Value;
 use weft_health::{Check, Code};
+use weft_message::Part;
 use weft_node::local_cluster::Agents;
 
 use crate::common::binary;
@@ -47,13 +48,7 @@ impl Advice {
     /// Waits until `agents` have the finding.
     #[track_caller]
     pub(crate) fn of(code: Code, agents: &Agents) -> Self {
-        let found = std::cell::RefCell::new(None);
-        let waited = agents.wait_until(&format!("health finds {code:?}"), |agents| {
-            *found.borrow_mut() = finding(&health(agents), code);
-            found.borrow().is_some()
-        });
-        waited.unwrap_or_else(|error| panic!("{error}: {:#?}", health(agents)));
-        Self::new(code, found.into_inner().unwrap())
+        Self::new(code, wait_for_finding(agents, code))
     }
 
     /// Asserts that `weft` has every command and option that the action names.
@@ -76,9 +71,11 @@ impl Advice {
     }
 
     /// Returns the commands of the action, without the word `weft`.
-    fn commands(&self) -> impl Iterator<Item = &str> {
-        let quoted = self.check.action.split('`').skip(1).step_by(2);
-        quoted.filter_map(|text| text.strip_prefix("weft "))
+    fn commands(&self) -> impl Iterator<Item = String> {
+        self.check.advice.iter().filter_map(|part| match part {
+            Part::Step(step) => Some(step.to_string().split_off("weft ".len())),
+            _ => None,
+        })
     }
 
     /// Returns the arguments of the action's command that is `start`, or else of the first command that begins with `start`.
@@ -86,7 +83,7 @@ impl Advice {
     #[track_caller]
     pub(crate) fn arguments(&self, start: &str, values: &str) -> Vec<String> {
         let matching = self.commands().filter(|command| command.starts_with(start));
-        let command = matching.min_by_key(|command| *command != start);
+        let command = matching.min_by_key(|command| command != start);
         let command = command.unwrap_or_else(|| panic!("no `weft {start}` in {:#?}", self.check));
         let mut values = values.split_whitespace();
         let mut arguments = Vec::from_iter(command.split(' ').map(|word| {
@@ -134,6 +131,18 @@ impl Advice {
         let waited = agents.wait_until(&format!("{:?} has gone", self.code), is_gone);
         waited.unwrap_or_else(|error| panic!("{error}: {:#?}", health(agents)));
     }
+}
+
+/// Waits until `weft health` has a check with this code, and returns the most severe one.
+#[track_caller]
+pub(crate) fn wait_for_finding(agents: &Agents, code: Code) -> Check {
+    let found = std::cell::RefCell::new(None);
+    let waited = agents.wait_until(&format!("health finds {code:?}"), |agents| {
+        *found.borrow_mut() = finding(&health(agents), code);
+        found.borrow().is_some()
+    });
+    waited.unwrap_or_else(|error| panic!("{error}: {:#?}", health(agents)));
+    found.into_inner().unwrap()
 }
 
 fn health(agents: &Agents) -> Vec<Check> {

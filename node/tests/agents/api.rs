@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
+use weft_message::assert_says;
 use weft_node::config::{ApiConfig, RepositoryConfig};
 use weft_node::local_cluster::Agents;
 
@@ -42,10 +43,7 @@ fn volumes_are_created_once_listed_in_pages_and_changed() {
         "POST volumes",
         json!({ "name": "a", "size_bytes": 16 << 20 }),
     );
-    assert!(
-        differs["error"].as_str().unwrap().contains("its size is 8"),
-        "{differs}"
-    );
+    assert_says!(differs["error"].as_str().unwrap(), "its size is 8");
     let first = api.get("volumes?limit=2");
     assert_eq!(
         [
@@ -108,7 +106,7 @@ fn volumes_are_created_once_listed_in_pages_and_changed() {
         ),
     ] {
         let refused = api.expect(400, "POST volumes", body);
-        assert!(refused["error"].as_str().unwrap().contains(named), "{refused}");
+        assert_says!(refused["error"].as_str().unwrap(), named);
     }
     let body = json!({ "name": "x", "size_bytes": 1 << 20 });
     api.with("Origin: http://elsewhere.example")
@@ -223,7 +221,7 @@ fn errors_name_fields_and_not_flags() {
     let api = Http::new(&agents, 0);
     let names = |failure: &Value, expected: &str| {
         let text = failure.to_string();
-        assert!(text.contains(expected) && !text.contains("--"), "{text}");
+        assert_says!(text, expected, "!--");
     };
     let new = |ec: &str| json!({ "name": "v", "size_bytes": 8 << 20, "ec": ec });
     names(
@@ -267,7 +265,7 @@ fn errors_name_fields_and_not_flags() {
     // Redfish cannot force a deletion.
     let in_use = api.expect(409, &format!("DELETE {redfish}/v"), NONE);
     names(&in_use, "detach");
-    assert!(!in_use.to_string().contains("force"), "{in_use}");
+    assert_says!(in_use, "!force");
 }
 
 #[test]
@@ -300,10 +298,8 @@ fn a_secure_cluster_needs_tls_and_keeps_each_token_to_its_role() {
         ..admin.clone()
     }
     .call("GET volumes", &NONE);
-    assert!(
-        plain.status == 400 && String::from_utf8_lossy(&plain.body).contains("use https://"),
-        "{plain:?}"
-    );
+    assert_eq!(plain.status, 400, "{plain:?}");
+    assert_says!(String::from_utf8_lossy(&plain.body), "use https://");
     anybody.expect(401, "GET volumes", NONE);
     anybody
         .with_token(&weft_security::Key::generate().to_token().into())

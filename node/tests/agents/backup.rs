@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use serde_json::{Value, json};
 use weft_node::local_cluster::Agents;
 
-use crate::common::{agents, attach, cluster, expect_refusal, folder, run, volume_with};
+use crate::common::{agents, attach, cluster, expect_error, expect_refusal, folder, run, volume_with};
 use crate::recovery::{expect, write};
 
 /// Backs a volume up twice through `weft`, and restores both backups into a second cluster.
@@ -33,10 +33,8 @@ fn round_trip(place: &str, environment: &[(&str, &str)]) {
         let mut command = first.command(&Vec::from_iter(line.split(' ')));
         let refused = command.envs(environment.iter().copied()).output().unwrap();
         let said = String::from_utf8_lossy(&refused.stderr);
-        assert!(
-            refused.status.code() == Some(4) && said.contains("--no-encrypt"),
-            "{said}"
-        );
+        assert_eq!(refused.status.code(), Some(4), "{said}");
+        weft_message::assert_says!(said, "--no-encrypt");
         create += " --no-encrypt";
     }
     assert_eq!(weft(&first, &create)["read_bytes"], 8 << 20);
@@ -191,13 +189,18 @@ fn an_encrypted_volume_has_encrypted_backups_and_damage_is_never_restored() {
     expect_refusal(&agents, &format!("backup list {plain}"), 3, "has no backups");
     run(&agents, &format!("backup create v --name one {place}"));
     expect_refusal(&agents, &format!("backup list {plain}"), 4, "is encrypted");
-    expect_refusal(
+    expect_error(
         &agents,
         &format!("backup create v --name one {place}"),
         4,
-        "--name",
+        &["--name"],
     );
-    expect_refusal(&agents, &format!("backup restore v v {place}"), 4, "exists");
+    expect_error(
+        &agents,
+        &format!("backup restore v v {place}"),
+        4,
+        &["name_taken"],
+    );
     expect_refusal(&agents, &format!("backup restore v@two w {place}"), 3, "v@two");
     expect_refusal(&agents, &format!("backup prune v {place}"), 2, "--keep");
     let needle = crate::common::pattern(0, 1);
@@ -228,7 +231,7 @@ fn an_encrypted_volume_has_encrypted_backups_and_damage_is_never_restored() {
         1,
         "weft backup verify",
     );
-    expect_refusal(&agents, "volume show w", 3, "w");
+    expect_error(&agents, "volume show w", 3, &["not_found", "name=w"]);
     expect_refusal(
         &agents,
         &format!("backup restore v@one w --ec 1+1 {place}"),

@@ -5,9 +5,12 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use weft_message::assert_says;
 use weft_node::local_cluster::Agents;
 
-use crate::common::{agents, binary, cluster};
+use crate::common::{
+    agents, binary, cluster, expect_error, expect_refusal, outcome, run, wait_for_new_agents,
+};
 
 fn weft(arguments: &[&str]) -> Output {
     Command::new(binary())
@@ -36,10 +39,9 @@ fn an_unknown_configuration_key_is_refused_with_the_nearest_name() {
     .unwrap();
     let output = agent(&config);
     assert_eq!(output.status.code(), Some(1));
-    assert!(
-        stderr(&output).contains("unknown key `metrics_lisen`; did you mean `metrics_listen`?"),
-        "{}",
-        stderr(&output)
+    assert_says!(
+        stderr(&output),
+        "unknown key `metrics_lisen`; did you mean `metrics_listen`?"
     );
 }
 
@@ -56,7 +58,7 @@ fn a_processor_that_is_not_there_is_refused_with_those_that_are() {
     let output = agent(&config);
     assert_eq!(output.status.code(), Some(1));
     let sentence = "fabric.data_cpu = 99999: cannot run on processor 99999; choose one of [";
-    assert!(stderr(&output).contains(sentence), "{}", stderr(&output));
+    assert_says!(stderr(&output), sentence);
 }
 
 #[test]
@@ -76,18 +78,14 @@ fn the_leader_is_found_from_any_one_agent_whether_it_votes_or_not() {
 fn a_configuration_that_is_missing_is_named() {
     let output = agent(Path::new("/nowhere/agent.toml"));
     assert_eq!(output.status.code(), Some(1));
-    assert!(
-        stderr(&output).contains("/nowhere/agent.toml"),
-        "{}",
-        stderr(&output)
-    );
+    assert_says!(stderr(&output), "/nowhere/agent.toml");
 }
 
 #[test]
 fn an_agent_that_does_not_respond_is_exit_code_5_and_usage_is_2() {
     let output = weft(&["init", "--agent", "127.0.0.1:9", "--name", "x"]);
     assert_eq!(output.status.code(), Some(5), "{}", stderr(&output));
-    assert!(stderr(&output).contains("127.0.0.1:9"), "{}", stderr(&output));
+    assert_says!(stderr(&output), "127.0.0.1:9");
     assert_eq!(
         weft(&["volume", "create", "v", "--size", "10KiB"]).status.code(),
         Some(2)
@@ -111,10 +109,7 @@ fn a_drive_that_is_too_small_is_refused_by_name() {
         .weft(&["init", "--agent", &address, "--name", "x"])
         .unwrap();
     let sentence = stderr(&output);
-    assert!(
-        sentence.contains("drive1.img") && sentence.contains("needs at least"),
-        "{sentence}"
-    );
+    assert_says!(sentence, "drive1.img", "needs at least");
 }
 
 #[test]
@@ -140,10 +135,7 @@ fn a_drive_of_another_cluster_is_refused_without_force_and_not_written() {
         })
         .unwrap();
     let sentence = stderr(&thief.weft(&init).unwrap());
-    assert!(
-        sentence.contains("belongs to cluster") && sentence.contains("--force"),
-        "{sentence}"
-    );
+    assert_says!(sentence, "belongs to cluster", "--force");
     let after = fs::read(&thief.list[0].config.drives[0].path).unwrap();
     assert!(before == after, "a refused drive was written to");
 
@@ -174,10 +166,7 @@ fn a_first_node_with_somebodys_data_is_refused_and_can_be_tried_again() {
         })
         .unwrap();
     let sentence = stderr(&agents.weft(&init).unwrap());
-    assert!(
-        sentence.contains("drive1.img: the drive is not empty") && sentence.contains("use --force"),
-        "{sentence}"
-    );
+    assert_says!(sentence, "drive1.img: the drive is not empty", "use --force");
     // Nothing of a cluster stays here, and this server may join another one.
     assert!(!agents.list[0].config.data_dir.join("metadata").exists());
     agents.kill(0).unwrap();
@@ -209,14 +198,11 @@ fn an_interrupted_init_is_finished_by_the_next_one_of_that_name() {
         })
         .unwrap();
     let sentence = stderr(&agents.weft(&init("other")).unwrap());
-    assert!(sentence.contains("has begun cluster `local`"), "{sentence}");
+    assert_says!(sentence, "has begun cluster `local`");
     let sentence = stderr(&agents.weft(&["join", "--agent", &address]).unwrap());
-    assert!(
-        sentence.contains("an interrupted `weft init` has begun a cluster here"),
-        "{sentence}"
-    );
+    assert_says!(sentence, "an interrupted `weft init` has begun a cluster here");
     let sentence = stderr(&agents.weft(&init("local")).unwrap());
-    assert!(sentence.contains("`weft init --open`"), "{sentence}");
+    assert_says!(sentence, "`weft init --open`");
     agents
         .weft_ok(&[&init("local")[..], &["--open"]].concat())
         .unwrap();
@@ -284,58 +270,48 @@ fn a_second_agent_on_the_same_drives_is_locked_out() {
     let output = agent(&second);
     assert_eq!(output.status.code(), Some(1));
     let sentence = stderr(&output);
-    assert!(
-        sentence.contains("drive1.img") && sentence.contains("in use"),
-        "{sentence}"
-    );
+    assert_says!(sentence, "drive1.img", "in use");
 }
 
 #[test]
 fn what_the_cluster_cannot_hold_is_refused_and_it_says_what_would_fit() {
     let folder = tempfile::tempdir().unwrap();
     let agents = cluster(folder.path(), 3, 128);
-    let refuse = |arguments: &[&str]| {
-        let output = agents.weft(arguments).unwrap();
-        (output.status.code(), stderr(&output))
-    };
-    let (code, sentence) = refuse(&["volume", "create", "v", "--size", "64MiB", "--ec", "4+2"]);
-    assert_eq!(code, Some(4), "{sentence}");
-    assert!(
-        sentence.contains("needs 6 servers with drives, and there are 3: add some, or say `--ec 2+1`"),
-        "{sentence}"
+    let too_wide = "volume create v --size 64MiB --ec 4+2";
+    expect_refusal(
+        &agents,
+        too_wide,
+        4,
+        "needs 6 servers with drives, and there are 3: add some, or say `--ec 2+1`",
     );
-    let (code, sentence) = refuse(&["volume", "create", "v", "--size", "1024TiB", "--ec", "1+2"]);
-    assert_eq!(code, Some(4), "{sentence}");
     // 16 TiB: what a volume with one data shard can keep account of.
-    assert!(
-        sentence.contains("1 PiB exceeds the maximum size of a 1+2 volume, 16 TiB"),
-        "{sentence}"
+    let too_large = "volume create v --size 1024TiB --ec 1+2";
+    expect_refusal(
+        &agents,
+        too_large,
+        4,
+        "1 PiB exceeds the maximum size of a 1+2 volume, 16 TiB",
     );
-    let (code, sentence) = refuse(&["volume", "show", "nothing"]);
-    assert_eq!(code, Some(3), "{sentence}");
-    assert!(sentence.contains("volume `nothing` not found"), "{sentence}");
-    let (code, sentence) = refuse(&["volume", "create", "bad/name", "--size", "64MiB"]);
-    assert_eq!(code, Some(1), "{sentence}");
-    assert!(sentence.contains("bad/name"), "{sentence}");
-    agents
-        .weft_ok(&["volume", "create", "v", "--size", "64MiB", "--ec", "1+2"])
-        .unwrap();
-    let (code, sentence) = refuse(&["volume", "resize", "v", "--size", "32MiB"]);
-    assert_eq!(code, Some(4), "{sentence}");
-    assert!(sentence.contains("cannot shrink"), "{sentence}");
+    expect_error(
+        &agents,
+        "volume show nothing",
+        3,
+        &["noun=volume", "name=nothing"],
+    );
+    expect_refusal(&agents, "volume create bad/name --size 64MiB", 1, "bad/name");
+    run(&agents, "volume create v --size 64MiB --ec 1+2");
+    expect_error(&agents, "volume resize v --size 32MiB", 4, &["would_shrink"]);
+    // A success would let the user believe that a host is cut off.
     let host = "nqn.2014-08.org.nvmexpress:uuid:nobody";
-    let (code, sentence) = refuse(&["volume", "detach", "v", "--host", host]);
-    assert_eq!(
-        code,
-        Some(3),
-        "nobody shall believe that a host is cut off: {sentence}"
-    );
-    assert!(sentence.contains(host), "{sentence}");
+    expect_refusal(&agents, &format!("volume detach v --host {host}"), 3, host);
     // Its owner has asked for space by then.
     agents.wait_until_served("v").unwrap();
-    let (code, sentence) = refuse(&["drive", "remove", "n1-drive1"]);
-    assert_eq!(code, Some(4), "{sentence}");
-    assert!(sentence.contains("drive n1-drive1 holds"), "{sentence}");
+    expect_error(
+        &agents,
+        "drive remove n1-drive1",
+        4,
+        &["in_use", "name=n1-drive1"],
+    );
 }
 
 /// What an operator does first when nothing works.
@@ -344,27 +320,17 @@ fn what_the_cluster_cannot_hold_is_refused_and_it_says_what_would_fit() {
 fn who_asks_a_cluster_that_cannot_respond_is_told_what_to_start() {
     let folder = tempfile::tempdir().unwrap();
     let mut agents = agents(folder.path(), 3, 128);
-    let status = |agents: &Agents| {
-        let output = agents.weft(&["status"]).unwrap();
-        (output.status.code(), stderr(&output))
-    };
-    agents
-        .wait_until("an agent says that it is in no cluster", |agents| {
-            let (code, sentence) = status(agents);
-            code == Some(5) && sentence.contains("is in no cluster yet: run `weft init` or `weft join`")
-        })
-        .unwrap();
+    wait_for_new_agents(&agents);
+    expect_error(&agents, "status", 5, &["in_no_cluster", "weft init", "weft join"]);
     agents.form(3).unwrap();
     for killed in [1, 2] {
         agents.kill(killed).unwrap();
     }
+    let has_no_leader = |agents: &Agents| outcome(agents, "status").1["code"] == "no_leader";
     agents
-        .wait_until("the one that is left says who is missing", |agents| {
-            let (code, sentence) = status(agents);
-            let names = sentence.contains("n2 (") && sentence.contains("n3 (");
-            code == Some(5) && sentence.contains("no leader") && names
-        })
+        .wait_until("the one that is left has no leader", has_no_leader)
         .unwrap();
+    assert_says!(expect_refusal(&agents, "status", 5, "no leader"), "n2 (", "n3 (");
     let output = weft(&["status", "--cluster", "127.0.0.1"]);
-    assert!(stderr(&output).contains("127.0.0.1:7420"), "{}", stderr(&output));
+    assert_says!(stderr(&output), "127.0.0.1:7420");
 }

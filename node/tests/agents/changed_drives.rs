@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 use weft_health::Code;
+use weft_message::assert_says;
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
 
-use crate::advice::Advice;
+use crate::advice::{Advice, wait_for_finding};
 use crate::common::{self, cluster, connect_by, expect_chunk, folder, on_host, volume_with, write_chunk};
 
 const MIB: u64 = 1 << 20;
@@ -150,13 +151,13 @@ fn a_file_system_on_a_drive_is_overwritten_only_by_force_and_a_damaged_label_is_
     let before = fs::read(&path).unwrap();
     agents.start(2).unwrap();
     wait_for_log(&agents, 2, "ext4 file system");
-    wait_for_health(&agents, "ext4 file system");
+    assert_says!(
+        wait_for_finding(&agents, Code::DriveLeftOut).message,
+        "ext4 file system"
+    );
     wait_for_drive(&agents, "n3-drive1", "state", "offline");
     let refused = add(&agents, 2, &path, &[]).unwrap_err();
-    assert!(
-        refused.contains("ext4") && refused.contains("--force"),
-        "{refused}"
-    );
+    assert_says!(refused, "ext4", "--force");
     assert!(fs::read(&path).unwrap() == before, "the drive was written");
 
     assert_eq!(add(&agents, 2, &path, &["--force"]).unwrap()["name"], "n3-drive1");
@@ -188,7 +189,7 @@ fn swapped_drives_serve_where_they_are_and_a_copy_does_not() {
 
     fs::copy(&third, &aside).unwrap();
     let refused = add(&agents, 1, &aside, &["--force"]).unwrap_err();
-    assert!(refused.contains("n3-drive1 of node n3"), "{refused}");
+    assert_says!(refused, "n3-drive1 of node n3");
 
     // The agent advances the original's write mark when it starts.
     agents.kill(2).unwrap();
@@ -198,7 +199,7 @@ fn swapped_drives_serve_where_they_are_and_a_copy_does_not() {
     agents.kill(2).unwrap();
     wait_for_drive(&agents, "n3-drive1", "state", "unreachable");
     let refused = add(&agents, 1, &aside, &[]).unwrap_err();
-    assert!(refused.contains("an older copy of drive n3-drive1"), "{refused}");
+    assert_says!(refused, "an older copy of drive n3-drive1");
 
     // A copy that an agent finds at its start.
     agents.start(2).unwrap();
@@ -259,7 +260,7 @@ fn the_space_that_a_drive_has_gained_is_used() {
     wait_for_event(&agents, "drive_grown");
     assert_eq!(add(&agents, 1, &paths[1], &[]).unwrap()["bytes"], 256 * MIB);
     wait_for_log(&agents, 2, "new space stays unused");
-    assert!(add(&agents, 2, &paths[2], &[]).unwrap_err().contains("--force"));
+    assert_says!(add(&agents, 2, &paths[2], &[]).unwrap_err(), "--force");
     assert_eq!(
         add(&agents, 2, &paths[2], &["--force"]).unwrap()["bytes"],
         256 * MIB

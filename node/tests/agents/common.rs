@@ -10,6 +10,7 @@ use tempfile::TempDir;
 use weft_block::{BlockError, Device, Durability};
 use weft_buffer::Bytes;
 use weft_initiator::{ConnectOptions, HostIdentity, Multipath, MultipathOptions};
+use weft_message::Part;
 use weft_node::config::fabric::HandOver;
 use weft_node::config::{EngineConfig, FabricConfig};
 use weft_node::local_cluster::{Agent, Agents, Options};
@@ -267,16 +268,64 @@ pub(crate) fn run(agents: &Agents, line: &str) -> serde_json::Value {
     agents.weft_json(&line.split(' ').collect::<Vec<_>>()).unwrap()
 }
 
-/// Asserts that such a command line exits with `code` and says `text`.
+/// Asserts that such a command line exits with `code` and says `text`. Prefer [`expect_error`].
 #[track_caller]
-pub(crate) fn expect_refusal(agents: &Agents, line: &str, code: i32, text: &str) {
+pub(crate) fn expect_refusal(agents: &Agents, line: &str, code: i32, text: &str) -> String {
     let output = agents.weft(&line.split(' ').collect::<Vec<_>>()).unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        output.status.code() == Some(code) && said.contains(text),
-        "{line}: {}: {said}",
-        output.status
-    );
+    let said = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(code), "{line}: {said}");
+    weft_message::assert_says!(said, text);
+    said
+}
+
+/// Returns the exit code of such a command line, and what it prints with `--json`.
+pub(crate) fn outcome(agents: &Agents, line: &str) -> (Option<i32>, serde_json::Value) {
+    let output = agents
+        .weft(&Vec::from_iter(["--json"].into_iter().chain(line.split(' '))))
+        .unwrap();
+    let printed = serde_json::from_slice(&output.stdout);
+    (
+        output.status.code(),
+        printed.unwrap_or_else(|error| panic!("{line}: {error}: {output:?}")),
+    )
+}
+
+/// Asserts that such a command line exits with `code`, and that its error has each of the `facts`: the error's code, a value
+/// as `name=v`, or an advised step or option, which may lack its last words.
+#[track_caller]
+pub(crate) fn expect_error(agents: &Agents, line: &str, code: i32, facts: &[&str]) {
+    let (exit, error) = outcome(agents, line);
+    assert_eq!(exit, Some(code), "{line}: {error}");
+    let advice = serde_json::from_value::<Vec<Part>>(error["advice"].clone()).unwrap();
+    let advice = advice.iter().filter(|part| !matches!(part, Part::Words(_)));
+    let values = error["values"].as_object().unwrap().iter();
+    let values = values.map(|(name, value)| format!("{name}={value}"));
+    let found = values
+        .chain(advice.map(Part::to_string))
+        .chain([error["code"].to_string()]);
+    let found = Vec::from_iter(found.map(|fact| fact.replace(['"', '`'], "") + " "));
+    for fact in facts {
+        assert!(
+            found.iter().any(|found| found.starts_with(&format!("{fact} "))),
+            "{line}: no {fact} in {error}"
+        );
+    }
+}
+
+/// Waits until each agent replies that it is in no cluster.
+pub(crate) fn wait_for_new_agents(agents: &Agents) {
+    for address in agents.control_addresses() {
+        let is_new = |_: &Agents| {
+            let mut status = std::process::Command::new(binary());
+            let output = status
+                .args(["--json", "--cluster", &address, "status"])
+                .output()
+                .unwrap();
+            let error = serde_json::from_slice::<serde_json::Value>(&output.stdout).unwrap();
+            error["code"] == "in_no_cluster" || error["code"] == "needs_bootstrap_secret"
+        };
+        agents.wait_until("the agent is in no cluster", is_new).unwrap();
+    }
 }
 
 /// Lets the test's host use a volume or `VOLUME@SNAPSHOT`, without a proof and beside any other host.

@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::Value;
 use weft_node::local_cluster::Agents;
 
-use crate::common::{cluster, expect_refusal, folder, metric, run};
+use crate::common::{cluster, expect_error, expect_refusal, folder, metric, run};
 use crate::recovery::{kill_all, start_all};
 
 fn info(agents: &Agents, name: &str) -> Value {
@@ -19,7 +19,12 @@ fn a_volume_takes_its_pools_default_and_shows_what_it_saves() {
     let mut agents = cluster(folder.path(), 3, 96);
     run(&agents, "volume create before --size 1MiB --ec 2+1");
     expect_refusal(&agents, "volume set before --compression gzip", 2, "lz4");
-    expect_refusal(&agents, "volume set absent --compression lz4", 3, "absent");
+    expect_error(
+        &agents,
+        "volume set absent --compression lz4",
+        3,
+        &["not_found", "name=absent"],
+    );
     run(&agents, "pool set default --compression zstd");
     run(
         &agents,
@@ -42,12 +47,7 @@ fn a_volume_takes_its_pools_default_and_shows_what_it_saves() {
         bytes("logical_bytes") >= 8 << 20 && (1 << 20..2 << 20).contains(&bytes("stored_bytes"))
     };
     agents.wait_until("the figures are reported", saves).unwrap();
-    assert!(
-        agents
-            .weft_ok(&["volume", "show", "log"])
-            .unwrap()
-            .contains("zstd; 8")
-    );
+    weft_message::assert_says!(agents.weft_ok(&["volume", "show", "log"]).unwrap(), "zstd; 8");
     let is_exported = |agents: &_| metric(agents, "weft_volume_logical_bytes") >= f64::from(8 << 20);
     agents.wait_until("the metric is exported", is_exported).unwrap();
 

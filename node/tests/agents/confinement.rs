@@ -10,6 +10,7 @@ use std::process::{Child, Command};
 use serde_json::json;
 use weft_initiator::qpair::Payload;
 use weft_initiator::{CloseReason, Controller};
+use weft_message::assert_says;
 use weft_node::config::{Config, MetricsSecurity};
 use weft_node::local_cluster::Agents;
 use weft_proto::nvme::command::{Cns, submit};
@@ -38,10 +39,8 @@ fn secure_agent(folder: &Path, change: impl FnOnce(&mut Config)) -> Agents {
 fn refused(agents: &Agents, arguments: &[&str], reason: &str) {
     let output = agents.weft(arguments).unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        !output.status.success() && stderr.contains(reason),
-        "{arguments:?}: {stderr}"
-    );
+    assert!(!output.status.success(), "{arguments:?}: {stderr}");
+    assert_says!(stderr, reason);
 }
 
 #[test]
@@ -149,7 +148,7 @@ fn drives_sockets_and_hosts_stay_within_the_configuration() {
         .wait_until("the host gets one controller", second_is_refused)
         .unwrap();
     let log = fs::read_to_string(agents.list[0].log_path()).unwrap();
-    assert!(log.contains("limits.host_controllers"), "{log}");
+    assert_says!(log, "limits.host_controllers");
 }
 
 /// One host may hold 512 controllers at the owner, which is more than the IDs of a node's slot.
@@ -236,7 +235,10 @@ fn prometheus_and_curl_read_metrics_with_a_credential_until_it_is_revoked() {
     assert!(scrape().contains("weft_agent_build_info{"), "{}", scrape());
     assert!(https(&["https://weft/metrics"]).ends_with("a token\n403"));
     assert_eq!(https(&["https://weft/health"]), "OK200");
-    assert!(curl(&[&format!("http://{address}/metrics")]).ends_with("use https://\n400"));
+    assert_says!(
+        curl(&[&format!("http://{address}/metrics")]),
+        "use https://\n400$"
+    );
 
     // JSON is YAML.
     let config = json!({
@@ -271,7 +273,8 @@ fn prometheus_and_curl_read_metrics_with_a_credential_until_it_is_revoked() {
     agents
         .wait_until("Prometheus is refused", |_| target_has("403 Forbidden"))
         .unwrap();
-    assert!(scrape().contains("revoked\n") && scrape().ends_with("403"));
+    assert!(scrape().ends_with("403"));
+    assert_says!(scrape(), "revoked\n");
 }
 
 /// OpenSSL tries only one path through the certificates that a server sends.

@@ -443,10 +443,7 @@ fn the_controller_repeats_calls_and_lets_snapshots_and_clones_outlive_their_sour
             })
             .await
         {
-            assert!(
-                status.message().contains("until volume restored has copied"),
-                "{status}"
-            );
+            weft_message::assert_says!(status.message(), "until volume restored has copied");
         }
         assert_eq!(
             [one.delete("copy").await, one.delete("restored").await],
@@ -543,7 +540,7 @@ fn pods_keep_their_data_through_restarts_expansions_and_clones() {
 
         // The pod's device node would lead to the next volume that gets its number.
         let early = one.node().node_unstage_volume(one.at("raw", "staging")).await;
-        assert!(early.unwrap_err().message().contains("is still published"));
+        weft_message::assert_says!(early.unwrap_err().message(), "is still published");
         for (driver, volume) in [(&one, "v"), (&one, "copy"), (&one, "raw"), (&two, "raw")] {
             driver.unmount(volume).await;
         }

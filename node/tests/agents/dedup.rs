@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 use weft_node::local_cluster::Agents;
 
-use crate::common::{cluster, cluster_map, expect_refusal, folder, run, secure_cluster};
+use crate::common::{cluster, cluster_map, expect_error, folder, run, secure_cluster};
 use crate::recovery::{has_check, kill_all, lose_data_dir, recover, start_all, wait_for_catalogs};
 
 const IMAGE_BYTES: usize = 4 << 20;
@@ -54,7 +54,12 @@ fn equal_blocks_of_several_volumes_are_shared_and_copied_back() {
         (&estimate["saving_bytes"], &estimate["is_exact"]),
         (&json!(2 * IMAGE_BYTES), &json!(true))
     );
-    expect_refusal(&agents, "dedup start default", 4, "--dedup on");
+    expect_error(
+        &agents,
+        "dedup start default",
+        4,
+        &["weft pool set default --dedup on"],
+    );
 
     run(&agents, "snapshot create a s");
     run(&agents, "pool set default --dedup on");
@@ -64,12 +69,7 @@ fn equal_blocks_of_several_volumes_are_shared_and_copied_back() {
     );
     assert_eq!(run(&agents, "volume list").as_array().unwrap().len(), 3);
     assert_eq!(run(&agents, "snapshot list").as_array().unwrap().len(), 1);
-    expect_refusal(
-        &agents,
-        "volume delete dedup-store.default",
-        4,
-        "only Weft changes it",
-    );
+    expect_error(&agents, "volume delete dedup-store.default", 4, &["not_allowed"]);
     run(&agents, "volume clone a@s clone");
 
     let owner = agents.owner("dedup-store.default").unwrap();
@@ -111,10 +111,8 @@ fn shared_blocks_survive_the_loss_of_all_metadata_and_go_with_their_volumes() {
     (0..3).for_each(|node| lose_data_dir(&agents, node));
     start_all(&mut agents);
     let (code, report) = recover(&agents, &["--yes", "--without", "dedup-store.default"]);
-    assert!(
-        code != 0 && report.to_string().contains("store is left out"),
-        "{report}"
-    );
+    assert!(code != 0, "{report}");
+    weft_message::assert_says!(report, "store is left out");
     let (code, report) = recover(&agents, &["--yes"]);
     assert_eq!(code, 0, "{report}");
     expect_contents(&agents, folder, "a", &contents);
@@ -171,12 +169,11 @@ fn a_store_that_lacks_redundancy_gets_no_more_blocks() {
         .wait_until("the store has lost a drive", is_unsound)
         .unwrap();
     run(&agents, "dedup start");
-    let waits = |agents: &Agents| {
-        run(agents, "dedup status")[0]["blocked"]
-            .as_str()
-            .is_some_and(|why| why.contains("full redundancy"))
-    };
-    agents.wait_until("sharing waits", waits).unwrap();
+    let blocked = || run(&agents, "dedup status")[0]["blocked"].take();
+    agents
+        .wait_until("sharing waits", |_| blocked().is_string())
+        .unwrap();
+    weft_message::assert_says!(blocked(), "full redundancy");
     expect_contents(&agents, folder, "new", &contents);
     assert_eq!(run(&agents, "volume show new")["info"]["shared_bytes"], 0);
     agents.start(3).unwrap();

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use serde_json::Value;
 use weft_node::local_cluster::Agents;
 
-use crate::common::{agents, cluster, expect_refusal, folder, secure_cluster};
+use crate::common::{agents, cluster, expect_error, folder, secure_cluster, wait_for_new_agents};
 use crate::security::create_credential;
 
 /// Returns the findings. The exit code must follow the verdict, which depends on this machine's speed and limits.
@@ -40,13 +40,12 @@ fn servers_are_examined_before_init_and_no_drive_changes() {
     let used = fs::File::options().write(true).open(&paths[1]).unwrap();
     used.write_all_at(b"a file system", 0).unwrap();
     let before = paths.each_ref().map(|path| fs::read(path).unwrap());
-    let is_up = |agents: &Agents| {
-        agents.weft(&["doctor", "--no-bandwidth"]).is_ok_and(|output| {
-            String::from_utf8_lossy(&output.stdout).contains("on 2 servers")
-                && !String::from_utf8_lossy(&output.stdout).contains("not examined")
-        })
-    };
-    agents.wait_until("both agents reply", is_up).unwrap();
+    wait_for_new_agents(&agents);
+    weft_message::assert_says!(
+        String::from_utf8_lossy(&agents.weft(&["doctor", "--no-bandwidth"]).unwrap().stdout),
+        "on 2 servers",
+        "!not examined"
+    );
 
     let findings = doctor(&agents, &[]);
     for check in [
@@ -95,11 +94,11 @@ fn a_cluster_is_examined_through_one_agent_and_only_by_an_administrator() {
     let folder = folder();
     let mut agents = secure_cluster(folder.path(), 3, 66);
     let reader = create_credential(&agents, "reader", &["--role", "read-only"]);
-    expect_refusal(
+    expect_error(
         &agents,
         &format!("--credential {reader} doctor"),
         4,
-        "(`weft doctor`)",
+        &["forbidden", "command=doctor"],
     );
     fs::write(folder.path().join("n2/agent.toml"), "nmae = 1").unwrap();
     agents.kill(2).unwrap();

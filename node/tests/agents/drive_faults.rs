@@ -112,10 +112,7 @@ fn a_scrub_ends_without_a_missing_drive_and_verifies_the_rest_when_the_drive_ret
     let output = agents.weft(&scrub).unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(
-        said.contains("missing drives leave part of data unverified"),
-        "{said}"
-    );
+    weft_message::assert_says!(said, "missing drives leave part of data unverified");
     let ended = status(&agents);
     assert_eq!(ended["last"], first);
     let bytes = |field: &str| ended["partial"]["progress"][field].as_u64().unwrap();

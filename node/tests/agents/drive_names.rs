@@ -250,10 +250,7 @@ fn copy_takes_kernel_name(is_original_late: bool) {
         .unwrap()
         .stdout;
     let said = String::from_utf8(said).unwrap();
-    assert!(
-        said.contains(&format!("which is at {}\n", moved.0.display())),
-        "{said}"
-    );
+    weft_message::assert_says!(said, format!("which is at {}\n", moved.0.display()));
 }
 
 #[test]

@@ -184,10 +184,7 @@ fn an_external_drive_recovers_from_lost_reservations_without_fencing_an_agent() 
     let again = agents.weft(&add).unwrap();
     assert_eq!(again.status.code(), Some(4));
     let message = String::from_utf8_lossy(&again.stderr);
-    assert!(
-        message.contains("is already drive") && message.contains(&address),
-        "{message}"
-    );
+    weft_message::assert_says!(message, "is already drive", address);
     agents
         .wait_until("all are registered still", all_are("registered"))
         .unwrap();

@@ -172,10 +172,8 @@ fn a_cluster_of_level_0_opens_and_finishes_its_upgrade_once_every_node_is_up() {
         cluster_level(agents);
         let refused = agents.weft(&["upgrade", "finish"]).unwrap();
         let message = String::from_utf8_lossy(&refused.stderr);
-        assert!(
-            refused.status.code() == Some(4) && message.contains("n5 is down"),
-            "{message}"
-        );
+        assert_eq!(refused.status.code(), Some(4), "{message}");
+        weft_message::assert_says!(message, "n5 is down");
         agents.start(4).unwrap();
         finish_upgrade(agents);
         let printed = agents.weft_ok(&["--version"]).unwrap();
@@ -424,10 +422,8 @@ fn the_drives_of_level_0_are_recovered_once_the_block_sizes_are_stated() {
     let mut cluster = without_metadata(directory.path(), 0);
     let refused = cluster.agents.weft(&["recover", "--yes"]).unwrap();
     let printed = String::from_utf8_lossy(&refused.stdout);
-    assert!(
-        refused.status.code() == Some(4) && printed.contains("--block-size"),
-        "{refused:?}"
-    );
+    assert_eq!(refused.status.code(), Some(4), "{refused:?}");
+    weft_message::assert_says!(printed, "--block-size");
     let sizes = cluster
         .volumes
         .iter()

@@ -57,7 +57,10 @@ fn a_guest_finds_its_volume_after_its_agent_was_killed_until_it_is_detached() {
             .unwrap();
     }
     let refused = agents.weft(&attach).unwrap();
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("already has a guest on this node"));
+    weft_message::assert_says!(
+        String::from_utf8_lossy(&refused.stderr),
+        "already has a guest on this node"
+    );
     agents
         .weft_ok(&["volume", "detach", "disk", "--vfio-user", &path])
         .unwrap();
@@ -105,10 +108,7 @@ fn a_guest_keeps_its_drive_when_it_is_detached_from_another_server() {
         Ok(_) => on("detach", 1).map(|_| None).unwrap(),
     });
     let refused = refused.expect("two guests are refused");
-    assert!(
-        refused.contains("node n1 has a guest of volume disk"),
-        "{refused}"
-    );
+    weft_message::assert_says!(refused, "node n1 has a guest of volume disk");
     let second = sockets[1].display();
     crate::common::run(
         &agents,

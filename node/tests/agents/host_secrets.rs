@@ -13,6 +13,7 @@ use weft_block::Device;
 use weft_block::memory::MemoryDrive;
 use weft_health::Code;
 use weft_initiator::{ConnectError, Controller, Keyring, Multipath, MultipathOptions, discover};
+use weft_message::assert_says;
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
 use weft_proto::nvme::log::AnaState;
@@ -75,10 +76,8 @@ pub(crate) async fn path(agents: &Agents, node: usize, subnqn: &Nqn, keys: &Keys
 fn fails(agents: &Agents, arguments: &[&str], code: i32, message: &str) {
     let output = agents.weft(arguments).unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        output.status.code() == Some(code) && stderr.contains(message),
-        "{arguments:?}: {stderr}"
-    );
+    assert_eq!(output.status.code(), Some(code), "{arguments:?}: {stderr}");
+    assert_says!(stderr, message);
     assert!(!stderr.contains("DHHC-1:0"), "{stderr}");
 }
 
@@ -150,7 +149,7 @@ fn a_host_needs_its_secret_on_every_path_and_keeps_working_through_a_rotation() 
     assert_eq!(with_secret[0], format!("DHCHAP_SECRET={}", old.host.expose()));
     assert!(with_secret.len() == 2 && with_secret[1].starts_with("DHCHAP_CTRL_SECRET="));
     assert_eq!(printed.matches("> /dev/nvme-fabrics").count(), 3);
-    assert!(String::from_utf8_lossy(&text.stderr).contains("the cluster is open"));
+    assert_says!(String::from_utf8_lossy(&text.stderr), "the cluster is open");
 
     let forwarder = (agents.owner("v").unwrap() + 1) % 3;
     let new = on_host(async {
@@ -229,11 +228,9 @@ fn a_host_needs_its_secret_on_every_path_and_keeps_working_through_a_rotation() 
     assert!(!attached.to_string().contains("-1:0"), "{attached}");
     assert_eq!(secret(&["remove"])["kinds"], json!([]));
     expect_connects(&agents, &subnqn, None, |result| result.is_ok());
-    assert!(
-        agents
-            .weft_ok(&["events"])
-            .unwrap()
-            .contains("began to rotate: host secret, controller secret")
+    assert_says!(
+        agents.weft_ok(&["events"]).unwrap(),
+        "began to rotate: host secret, controller secret"
     );
     expect_no_leak(&agents);
 }

@@ -35,10 +35,7 @@ fn an_interrupted_demo_leaves_nothing_behind() {
     let output = demo.wait_with_output().unwrap();
     let sentence = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{sentence}");
-    assert!(
-        sentence.ends_with("weft demo: interrupted by SIGTERM\n"),
-        "{sentence}"
-    );
+    weft_message::assert_says!(sentence, "weft demo: interrupted by SIGTERM\n$");
     assert_eq!(fs::read_dir(&temporary).unwrap().count(), 0, "{sentence}");
 }
 

@@ -7,6 +7,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 use weft_client::adapter_protocol::{self as protocol, ALPN, ManagementRequest, Reply, Request};
 use weft_health::Code;
+use weft_message::assert_says;
 use weft_node::config::ApiConfig;
 use weft_node::local_cluster::{Adapter, Agents};
 use weft_security::{Credential, Identity, server_name};
@@ -148,7 +149,7 @@ fn only_administrators_manage_an_adapter_and_only_in_its_directories() {
             (agents.identity(), detach(&adapter.path("v.sock")), "is not under"),
         ] {
             let said = refusal(&agents, address, &caller, &load("a"), request);
-            assert!(said.contains(reason), "{said}");
+            assert_says!(said, reason);
         }
         goes_on(&agents, "after the refusals");
     });
@@ -199,11 +200,9 @@ fn the_rest_api_manages_an_adapter_and_notices_another_at_its_address() {
         );
     }
     adapter.kill(&agents).unwrap();
-    assert!(
-        api.get("adapters")["items"][0]["error"]
-            .as_str()
-            .unwrap()
-            .contains("does not respond")
+    assert_says!(
+        api.get("adapters")["items"][0]["error"].as_str().unwrap(),
+        "does not respond"
     );
     adapter.start(&agents).unwrap();
     let is_back = |_: &Agents| api.get("adapters/a")["attachments"][0]["volume"] == "v";
@@ -218,11 +217,9 @@ fn the_rest_api_manages_an_adapter_and_notices_another_at_its_address() {
 
     // Its server has been installed anew.
     let _new = start(&agents, &folder.join("new"), "a", address, "");
-    assert!(
-        api.get("adapters/a")["error"]
-            .as_str()
-            .unwrap()
-            .contains("another adapter")
+    assert_says!(
+        api.get("adapters/a")["error"].as_str().unwrap(),
+        "another adapter"
     );
     api.expect(409, "POST adapters", new.clone());
     api.expect(200, "DELETE adapters/a", Value::Null);
@@ -238,11 +235,7 @@ fn a_killed_adapter_is_down_until_it_is_removed() {
     run(&agents, &format!("adapter add a --address {address}"));
     adapter.kill(&agents).unwrap();
     let advice = Advice::of(Code::AdapterDown, &agents);
-    assert!(
-        advice.check.action.starts_with("start adapter a"),
-        "{:?}",
-        advice.check
-    );
+    assert_says!(advice.check.action, "^start adapter a");
     advice.run(&agents, "adapter remove", "");
     advice.expect_gone(&agents);
 }

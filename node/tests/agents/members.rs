@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
+use weft_message::assert_says;
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
 
@@ -145,7 +146,7 @@ fn a_restored_voter_rejoins_as_a_new_member_and_fences_no_other_agent() {
     wait_for_log(&agents, restored, OUTDATED);
     wait_until_whole(&agents, [0, 1, 2]);
     assert_ne!(member_id(&agents, restored), former);
-    assert!(log(&agents, restored).contains("reservation table was lost or outdated"));
+    assert_says!(log(&agents, restored), "reservation table was lost or outdated");
     let mut files = fs::read_dir(&data_dir)
         .unwrap()
         .map(|entry| entry.unwrap().path());
@@ -225,7 +226,7 @@ fn of_a_server_and_its_clone_only_one_runs() {
         assert_eq!(agents.wait_for_exit(second).unwrap().code(), Some(1));
         let log = &log(agents, second)[before..];
         let address = agents.list[first].config.control_listen;
-        assert!(log.contains(&format!("already running at {address}")), "{log}");
+        assert_says!(log, format!("already running at {address}"));
         assert!(
             !log.contains("incarnation started") && !log.contains(OUTDATED),
             "{log}"
@@ -309,7 +310,7 @@ fn a_join_that_no_leader_confirms_is_not_reported_as_done() {
     let output = weft_at(&addresses[2], &["join", "--agent", &addresses[3]]);
     assert_eq!(output.status.code(), Some(4), "{output:?}");
     let message = String::from_utf8_lossy(&output.stderr);
-    assert!(message.contains("no leader confirms"), "{message}");
+    assert_says!(message, "no leader confirms");
 }
 
 #[test]
@@ -396,11 +397,11 @@ fn init_and_join_can_be_repeated_for_the_same_cluster_only() {
             );
         }
         let plain = refusal(ours.weft(&init("local")[..5]).unwrap());
-        assert!(plain.contains("--if-not-exists"), "{plain}");
+        assert_says!(plain, "--if-not-exists");
         let renamed = refusal(ours.weft(&init("other")).unwrap());
-        assert!(renamed.contains("cluster `local`, not of `other`"), "{renamed}");
+        assert_says!(renamed, "cluster `local`, not of `other`");
         let foreign = refusal(theirs.weft(&["join", "--agent", address]).unwrap());
-        assert!(foreign.contains("the request is for another one"), "{foreign}");
+        assert_says!(foreign, "the request is for another one");
     }
     assert_eq!(identities(), before);
     assert!(online(&ours, 2));

@@ -16,6 +16,7 @@ mod tiers;
 mod transfers;
 mod withdrawals;
 
+use std::cell::RefCell;
 use std::io::{BufRead as _, BufReader, Lines};
 use std::process::{Child, ChildStdout, Stdio};
 
@@ -44,20 +45,23 @@ fn run(agents: &Agents, line: &str) -> (Option<i32>, String) {
 #[track_caller]
 fn expect(agents: &Agents, line: &str, code: i32, part: &str) -> String {
     let (found, printed) = run(agents, line);
-    assert!(
-        found == Some(code) && printed.contains(part),
-        "weft {line}: exit {found:?}\n{printed}"
-    );
+    assert_eq!(found, Some(code), "weft {line}: exit {found:?}\n{printed}");
+    weft_message::assert_says!(printed, part);
     printed
 }
 
-/// Like [`expect`], but repeats the command until it holds.
+/// Repeats a command until it exits with `code` and prints `part`, which should be a code, a state or a name. Returns the
+/// whole output.
 #[track_caller]
-fn eventually(agents: &Agents, line: &str, code: i32, part: &str) {
-    let holds = |agents: &Agents| matches!(run(agents, line), (Some(found), printed) if found == code && printed.contains(part));
-    if agents.wait_until(line, holds).is_err() {
-        expect(agents, line, code, part);
-    }
+fn eventually(agents: &Agents, line: &str, code: i32, part: &str) -> String {
+    let last = RefCell::new((None, String::new()));
+    let waited = agents.wait_until(line, |agents| {
+        last.replace(run(agents, line));
+        matches!(&*last.borrow(), (Some(found), printed) if *found == code && printed.contains(part))
+    });
+    let (found, printed) = last.into_inner();
+    assert!(waited.is_ok(), "weft {line}: exit {found:?}\n{printed}");
+    printed
 }
 
 /// Returns the JSON that a command prints, whatever its exit code.

@@ -7,24 +7,17 @@ use std::rc::Rc;
 use serde_json::{Value, json};
 use weft_block::Device;
 use weft_initiator::Controller;
+use weft_message::assert_says;
 use weft_node::local_cluster::Agents;
 
 use crate::common::{
-    HOSTNQN, cluster, connect, connect_by, expect_chunk, folder, on_host, path_options, volume_with,
-    write_chunk,
+    HOSTNQN, cluster, connect, connect_by, expect_chunk, expect_error, expect_refusal, folder, on_host,
+    path_options, volume_with, write_chunk,
 };
 use crate::guests::serves;
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
-}
-
-/// Runs a command that has to fail with `code`, and returns its message.
-fn failure(agents: &Agents, line: &str, code: i32) -> String {
-    let output = agents.weft(&words(line)).unwrap();
-    let message = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(code), "{line}: {message}");
-    message
 }
 
 fn info(agents: &Agents, noun: &str, name: &str) -> Value {
@@ -45,33 +38,31 @@ fn commands_take_ordinary_input_and_may_be_repeated() {
             json!({ "volume": "vm_1", "bytes": 3 << 29, "ec": "2+1", "existed": existed })
         );
     }
-    failure(&agents, "volume create vm_1 --size 1.5Gi --pool Fast_1", 4);
-    let message = failure(
+    expect_refusal(&agents, "volume create vm_1 --size 1.5Gi --pool Fast_1", 4, "");
+    expect_refusal(
         &agents,
         "volume create vm_1 --size 2g --ec 1+1 --if-not-exists",
         4,
+        "its size is 1.5 GiB, not 2 GiB; its pool is Fast_1, not default; its erasure code is 2+1, not 1+1",
     );
-    let differences =
-        "its size is 1.5 GiB, not 2 GiB; its pool is Fast_1, not default; its erasure code is 2+1, not 1+1";
-    assert!(message.contains(differences), "{message}");
-    let message = failure(
+    expect_refusal(
         &agents,
         "pool create Fast_1 --ec 2+1 --domain rack --if-not-exists",
         4,
-    );
-    assert!(
-        message.contains("its failure domain is node, not rack"),
-        "{message}"
+        "its failure domain is node, not rack",
     );
 
     run(&format!("volume attach vm_1 --host {HOSTNQN}\r\n"));
     assert_eq!(info(&agents, "volume", "vm_1")["allowed_hosts"], json!([HOSTNQN]));
     for (verb, code) in [("attach", 2), ("detach", 3)] {
-        let message = failure(&agents, &format!("volume {verb} vm_1 --host nqn.a\x1b[2J"), code);
-        assert!(
-            message.contains(r"nqn.a\u{1b}[2J") && !message.contains('\x1b'),
-            "{message:?}"
+        let message = expect_refusal(
+            &agents,
+            &format!("volume {verb} vm_1 --host nqn.a\x1b[2J"),
+            code,
+            "",
         );
+        assert!(!message.contains('\x1b'), "{message:?}");
+        assert_says!(message, r"nqn.a\u{1b}[2J");
     }
     let detached = run(&format!("volume detach vm_1 --host {HOSTNQN}\r"));
     assert_eq!(detached["disconnected_from"], json!([]));
@@ -128,10 +119,8 @@ fn a_host_of_a_deleted_volume_cannot_reach_its_successor() {
             .weft_ok(&["volume", "detach", &name, "--host", HOSTNQN])
             .unwrap();
         // An agent that is too slow to report is named as well.
-        assert!(
-            text.contains("connected through") && text.contains(&through.name),
-            "{text}"
-        );
+        assert!(text.contains(&through.name), "{text}");
+        assert_says!(text, "connected through");
         let is_idle = |agents: &Agents| {
             let info = info(agents, "volume", &name);
             info["connected_hosts"] == json!([]) && info["connections_unknown"] == json!([])
@@ -174,7 +163,7 @@ fn a_renamed_volume_keeps_its_nqn_its_data_and_its_guest() {
         .unwrap();
     assert!(serves(&socket));
     let events = agents.weft_ok(&words("events b")).unwrap();
-    assert!(events.contains("changed its name from a to b"), "{events}");
+    assert_says!(events, "changed its name from a to b");
 
     // While the guest's agent is down, another volume takes the name that the agent has persisted.
     agents.kill(0).unwrap();
@@ -185,13 +174,13 @@ fn a_renamed_volume_keeps_its_nqn_its_data_and_its_guest() {
             .unwrap();
         assert_ne!(info(&agents, "volume", name)["subnqn"], json!(subnqn));
     }
-    assert!(failure(&agents, "volume rename a c", 4).contains("`c` is taken"));
+    expect_error(&agents, "volume rename a c", 4, &["name_taken", "name=c"]);
     agents.start(0).unwrap();
     agents
         .wait_until("the guest's socket is back", |_| serves(&socket))
         .unwrap();
     on_host(async { expect_chunk(&connect(&agents, &subnqn).await, 0, 1).await });
-    failure(&agents, &format!("volume detach b --vfio-user {path}"), 4);
+    expect_refusal(&agents, &format!("volume detach b --vfio-user {path}"), 4, "");
     agents
         .weft_ok(&["volume", "detach", "c", "--vfio-user", path])
         .unwrap();

@@ -7,6 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
+use weft_message::assert_says;
 use weft_node::config::{ApiConfig, RepositoryConfig};
 use weft_node::local_cluster::Agents;
 use weft_proto::media::Media;
@@ -133,11 +134,11 @@ fn a_change_that_takes_protection_from_another_volume_needs_consent() {
     let http = Http::new(&agents, 0);
     let mut body = json!({"ec": "3+0", "no_redundancy": true});
     let refusal = http.expect(409, "POST volumes/golden/reencode", body.clone());
-    assert!(refusal.to_string().contains("allow_less_protection"), "{refusal}");
+    assert_says!(refusal, "allow_less_protection");
     body["allow_less_protection"] = json!(true);
     let reply = http.call("POST volumes/golden/reencode", &body);
     assert_eq!(reply.status, 202);
-    assert!(reply.header("weft-warning").contains("volume vm would survive"));
+    assert_says!(reply.header("weft-warning"), "volume vm would survive");
     assert_eq!(info(&agents, "vm")["protection"]["achieved"]["drives"], 0);
 
     let scrubs = run(&agents, "scrub status vm");
@@ -164,10 +165,8 @@ fn no_node_may_stop_or_leave_with_the_last_copy_of_a_key() {
     fs::write(key_file(folder.path()), "").unwrap();
     let refusal = agents.weft(&["node", "ok-to-stop", "n1"]).unwrap();
     let said = String::from_utf8_lossy(&[refusal.stdout, refusal.stderr].concat()).into_owned();
-    assert!(
-        !refusal.status.success() && said.contains("volume secret needs key"),
-        "{said}"
-    );
+    assert!(!refusal.status.success(), "{said}");
+    assert_says!(said, "volume secret needs key");
     fs::write(key_file(folder.path()), key).unwrap();
     wait_until(&agents, "a node may stop again", may_stop);
 }

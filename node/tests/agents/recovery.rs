@@ -9,6 +9,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 use weft_health::Code;
+use weft_message::assert_says;
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
 
@@ -165,10 +166,7 @@ fn restored_data_directories_are_noticed_and_recovery_returns_the_newer_writes()
 
     restore(&mut agents);
     let refused = agents.weft(&["volume", "delete", "old", "--force"]).unwrap();
-    assert!(
-        String::from_utf8_lossy(&refused.stderr).contains("weft recover"),
-        "{refused:?}"
-    );
+    assert_says!(String::from_utf8_lossy(&refused.stderr), "weft recover");
     assert_eq!(recover(&agents, &[]).0, 2, "nobody can confirm");
     assert_eq!(recover(&agents, &["--yes", "--without", "olt"]).0, 3);
     let advice = Advice::of(Code::MetadataOutdated, &agents);
@@ -225,10 +223,7 @@ fn a_cluster_is_recovered_from_its_drives_alone_with_a_server_missing() {
             &agents.control_addresses()[0],
         ])
         .unwrap();
-    assert!(
-        String::from_utf8_lossy(&refused.stderr).contains("weft recover"),
-        "{refused:?}"
-    );
+    assert_says!(String::from_utf8_lossy(&refused.stderr), "weft recover");
     let (code, found) = recover(&agents, &["--yes"]);
     assert_eq!(
         (code, &found["recovered"]),
@@ -337,11 +332,9 @@ fn an_interrupted_recovery_with_a_surviving_member_and_an_external_drive_can_be_
     agents.wait_until("the recovery is complete", is_whole).unwrap();
     expect(&agents, &subnqn, 0..48, 1);
     write(&agents, &subnqn, 0..8, 2);
-    assert!(
-        agents
-            .weft_ok(&["events"])
-            .unwrap()
-            .contains("was recovered from its drives")
+    assert_says!(
+        agents.weft_ok(&["events"]).unwrap(),
+        "was recovered from its drives"
     );
     assert!(agents.panics().unwrap().is_empty());
 }

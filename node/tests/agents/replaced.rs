@@ -6,8 +6,11 @@ use std::net::SocketAddr;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use weft_health::Code;
+use weft_message::assert_says;
 use weft_node::local_cluster::Agents;
 
+use crate::advice::wait_for_finding;
 use crate::common::{agents, cluster, expect_no_fencing, online, rewrite_config, serves, volume_with};
 
 /// Adds the drive at `path` to the server of the agent at `control`.
@@ -55,7 +58,7 @@ fn a_new_drive_takes_the_place_of_one_that_is_not_there_when_its_agent_starts() 
     assert_eq!(agents.metric(2, "weft_block_drive_gone", "drive1"), Some(0.0));
     let again = agents.weft(&add).unwrap();
     assert_eq!(again.status.code(), Some(4));
-    assert!(String::from_utf8_lossy(&again.stderr).contains("is already in service"));
+    assert_says!(String::from_utf8_lossy(&again.stderr), "is already in service");
 }
 
 #[test]
@@ -79,9 +82,9 @@ fn a_drive_whose_label_is_damaged_is_left_out_and_can_be_overwritten() {
     let refused = agents.weft(&add).unwrap();
     assert_eq!(refused.status.code(), Some(4));
     let sentence = String::from_utf8_lossy(&refused.stderr);
-    assert!(
-        sentence.contains("both copies of the drive's label are damaged; use --force"),
-        "{sentence}"
+    assert_says!(
+        sentence,
+        "both copies of the drive's label are damaged; use --force"
     );
     let added = agents.weft_json(&[&add[..], &["--force"]].concat()).unwrap();
     assert_eq!(added["name"], "n3-drive1-2");
@@ -108,11 +111,10 @@ fn a_drive_whose_reservation_file_is_damaged_serves_again_without_that_file() {
             serves(agents, "n3") && agents.metric(2, "weft_block_drive_gone", "drive1") == Some(1.0)
         })
         .unwrap();
-    let advises = |agents: &Agents| {
-        let health = agents.weft(&["health"]).unwrap();
-        String::from_utf8_lossy(&health.stdout).contains("move that file away")
-    };
-    agents.wait_until("health names the way out", advises).unwrap();
+    assert_says!(
+        wait_for_finding(&agents, Code::DriveLeftOut).message,
+        "move that file away"
+    );
     agents.kill(2).unwrap();
     fs::remove_file(&file).unwrap();
     agents.start(2).unwrap();
@@ -140,10 +142,7 @@ fn a_failed_drive_can_be_added_again_and_replaced_while_its_agent_runs() {
     let copied = agents.weft(&add_command(&control, &aside)).unwrap();
     assert_eq!(copied.status.code(), Some(4));
     let sentence = String::from_utf8_lossy(&copied.stderr);
-    assert!(
-        sentence.contains("a second path to that drive, or a copy"),
-        "{sentence}"
-    );
+    assert_says!(sentence, "a second path to that drive, or a copy");
     fs::remove_file(path).unwrap();
     agents.wait_until("the drive is missed", missed).unwrap();
     fs::rename(&aside, path).unwrap();
@@ -350,7 +349,7 @@ fn a_drive_that_was_added_by_command_is_there_after_a_restart_and_stays_with_its
     let refused = agents.weft(&add(0)).unwrap();
     assert_eq!(refused.status.code(), Some(4));
     let sentence = String::from_utf8_lossy(&refused.stderr);
-    assert!(sentence.contains("in use by another process"), "{sentence}");
+    assert_says!(sentence, "in use by another process");
 
     // After its removal from the cluster, the drive may be put to another use.
     agents.weft_ok(&["drive", "remove", "n3-more"]).unwrap();
@@ -389,8 +388,8 @@ fn an_agent_that_can_never_serve_exits_with_the_reason() {
         agents.first_dead()
     });
     let ended = ended.expect("it ends");
-    assert!(ended.contains("exit status: 1"), "{ended}");
-    assert!(ended.contains("a node cannot be renamed"), "{ended}");
+    assert_says!(ended, "exit status: 1");
+    assert_says!(ended, "a node cannot be renamed");
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use weft_client::{ByteRange, Client, CredentialStore};
 use weft_health::Code;
+use weft_message::assert_says;
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
 use weft_proto::units::LbaRange;
@@ -12,8 +13,8 @@ use weft_state::services::replication::{NewReplica, ReplicationCommand};
 
 use crate::advice::Advice;
 use crate::common::{
-    CHUNK_BLOCKS, HOSTNQN, agents, attach, chunk_start, cluster_map, connect, expect_refusal, folder,
-    on_host, run, write_chunk,
+    CHUNK_BLOCKS, HOSTNQN, agents, attach, chunk_start, cluster_map, connect, expect_error, expect_refusal,
+    folder, on_host, run, write_chunk,
 };
 use crate::drive_faults::damage_host_data;
 use crate::recovery::{has_check, recover};
@@ -169,7 +170,7 @@ fn the_manual_leads_through_a_drill_a_disaster_and_the_way_back() {
                     4,
                     "the other site is not demoted",
                 );
-                expect_refusal(&sites[1], "replication delete db", 4, "--force");
+                expect_error(&sites[1], "replication delete db", 4, &["--force"]);
             }
             _ => {}
         }
@@ -183,11 +184,11 @@ fn the_manual_leads_through_a_drill_a_disaster_and_the_way_back() {
         match (prompt, line) {
             ("south", "replication drill db") => {
                 assert_eq!(both(agents, "-drill"), expected);
-                expect_refusal(
+                expect_error(
                     agents,
                     &format!("volume attach db --host {HOSTNQN}"),
                     4,
-                    "is a replica",
+                    &["not_allowed"],
                 );
                 let map = cluster_map(agents).unwrap();
                 assert!(map.volume_named("db").unwrap().services.is_encrypted());
@@ -251,11 +252,9 @@ fn a_replica_follows_a_clone_through_trim_resize_revert_and_recoveries_of_both_s
     expect_copy(north, south, "v");
     assert_eq!(run(north, "volume show v")["info"]["replication"], "v");
     for line in ["volume rename v w", "volume rename w v"] {
-        assert!(
-            run(north, line)["warnings"][0]
-                .as_str()
-                .unwrap()
-                .contains("keeps its name")
+        assert_says!(
+            run(north, line)["warnings"][0].as_str().unwrap(),
+            "keeps its name"
         );
     }
 
@@ -316,7 +315,7 @@ fn a_replica_follows_a_clone_through_trim_resize_revert_and_recoveries_of_both_s
     assert!(has_check(south, "replication_failing"));
     let advice = Advice::of(Code::ReplicationFailing, south);
     let status = advice.run(south, "replication status", "").to_string();
-    assert!(status.contains("has deleted its volume"), "{status}");
+    assert_says!(status, "has deleted its volume");
     run(south, "replication delete v --force");
     advice.expect_gone(south);
     assert_eq!(digest(south, "v"), last);
@@ -339,7 +338,7 @@ fn a_full_copy_writes_only_the_blocks_that_differ_and_waits_for_a_source_in_doub
     write(north, "v", &[7], 2);
 
     run(north, "volume set v --label in-doubt=recovery");
-    expect_refusal(south, "replication sync v --wait", 4, "--unlabel in-doubt");
+    expect_error(south, "replication sync v --wait", 4, &["--unlabel in-doubt"]);
     assert_eq!(point(), first);
     run(north, "volume set v --unlabel in-doubt");
     run(south, "replication sync v --full --wait");
@@ -385,7 +384,12 @@ fn a_read_that_meets_lost_data_shows_in_health_and_stops_a_planned_promotion() {
         .unwrap();
     run(south, "volume delete v-drill");
 
-    expect_refusal(south, "replication promote v --force --yes", 4, "--two-primaries");
+    expect_error(
+        south,
+        "replication promote v --force --yes",
+        4,
+        &["--two-primaries"],
+    );
     run(north, "replication demote v");
     expect_refusal(south, "replication promote v", 4, "may have lost data");
     assert!(run(south, "replication status v")["damage"].is_string());
@@ -443,11 +447,11 @@ fn a_second_sites_credential_reads_the_points_of_its_volumes_and_nothing_else() 
         "status",
         &format!("volume attach shared --host {HOSTNQN}"),
     ] {
-        expect_refusal(
+        expect_error(
             north,
             &format!("--credential {} {line}", file.display()),
             4,
-            "access denied",
+            &["forbidden"],
         );
     }
     let map = cluster_map(north).unwrap();
@@ -548,7 +552,7 @@ fn an_interrupted_creation_is_completed_only_as_it_was_begun() {
         client.propose_replication(add).await.unwrap();
     });
     let problem = run(south, "replication status g")["problem"].to_string();
-    assert!(problem.contains("repeat `weft replication create`"), "{problem}");
+    assert_says!(problem, "repeat `weft replication create`");
     let create = |rest: &str| format!("replication create --name g --peer north --every 1h {rest}");
     for rest in ["a b", "b --ec 1+2"] {
         expect_refusal(south, &create(rest), 4, "has created replica a");

@@ -5,8 +5,8 @@ use std::process::Command;
 use serde_json::json;
 
 use crate::common::{
-    agents, attach, cluster, connect, expect_chunk, expect_refusal, folder, on_host, pattern, run,
-    volume_with, write_chunk, write_keys,
+    agents, attach, cluster, connect, expect_chunk, expect_error, expect_refusal, folder, on_host, pattern,
+    run, volume_with, write_chunk, write_keys,
 };
 use crate::drive_names::Loop;
 
@@ -69,11 +69,11 @@ fn a_repeated_command_does_not_ignore_its_options() {
     let name = run(&agents, "status")["name"].as_str().unwrap().to_owned();
     let init = format!("init --name {name} --agent {agent} --if-not-exists");
     assert_eq!(run(&agents, &init)["already_member"], true);
-    expect_refusal(
+    expect_error(
         &agents,
         &format!("{init} --voters 5"),
         4,
-        "weft cluster set --voters 5",
+        &["weft cluster set --voters 5"],
     );
 
     let drive = &agents.list[0].config.drives[0].path;
@@ -166,12 +166,7 @@ fn a_guaranteed_volume_is_written_whole_after_another_has_filled_the_pool() {
         "no room to guarantee 1 GiB",
     );
     run(&agents, "volume create kept --size 48MiB --ec 2+1 --guarantee");
-    expect_refusal(
-        &agents,
-        "volume resize kept --size 1GiB",
-        4,
-        "no room to guarantee",
-    );
+    expect_error(&agents, "volume resize kept --size 1GiB", 4, &["no_room"]);
     assert_eq!(run(&agents, "status")["pools"][0]["guaranteed_bytes"], 48 << 20);
     run(&agents, "volume set kept --guarantee=false");
     run(&agents, "volume set kept --guarantee --label lost-writes=true");
@@ -207,7 +202,12 @@ fn a_guaranteed_volume_is_written_whole_after_another_has_filled_the_pool() {
         }
         expect_chunk(&kept, chunks - 1, 1).await;
     });
-    expect_refusal(&agents, "snapshot create kept s", 4, "--guarantee=false");
+    expect_error(
+        &agents,
+        "snapshot create kept s",
+        4,
+        &["weft volume set kept --guarantee=false"],
+    );
     run(
         &agents,
         &format!("volume detach kept --host {}", crate::common::HOSTNQN),

@@ -52,7 +52,7 @@ fn a_new_cluster_is_secure_and_no_command_takes_an_open_one_at_its_address_for_i
     start_all(&mut agents);
     let refused = as_stranger(&agents, &init(&agents, "--open --force"));
     let said = String::from_utf8_lossy(&refused.stderr);
-    assert!(said.contains("has the label of a secure cluster"), "{refused:?}");
+    weft_message::assert_says!(said, "has the label of a secure cluster");
     agents.destroy(0).unwrap();
     fs::File::create(&agents.list[0].config.drives[0].path)
         .unwrap()

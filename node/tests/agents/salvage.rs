@@ -5,13 +5,15 @@ use std::rc::Rc;
 use serde_json::Value;
 use weft_block::{BlockError, Device};
 use weft_health::Code;
+use weft_message::assert_says;
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
 use weft_proto::units::{Lba, LbaRange};
 
 use crate::advice::Advice;
 use crate::common::{
-    CHUNK_BLOCKS, agents, attach, connect_by, folder, on_host, pattern, run, volume_with, write_chunk,
+    CHUNK_BLOCKS, agents, attach, connect_by, expect_refusal, folder, on_host, online, pattern, run,
+    volume_with, write_chunk,
 };
 
 /// 8 MiB of data.
@@ -62,13 +64,6 @@ fn check_blocks(agents: &Agents, subnqn: &Nqn, loss: &Value) {
     assert_eq!(loss["lost_bytes"], failed);
 }
 
-fn refusal(agents: &Agents, arguments: &[&str]) -> String {
-    let output = agents.weft(arguments).unwrap();
-    let message = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(4), "{message}");
-    message
-}
-
 fn wait_until_accepted(agents: &Agents, command: &[&str]) {
     let what = format!("`weft {}` succeeds", command.join(" "));
     agents
@@ -108,7 +103,7 @@ fn written_volume(directory: &std::path::Path) -> (Agents, Nqn) {
 fn a_served_volume_is_salvaged_and_its_lost_nodes_can_be_removed() {
     let directory = folder();
     let (mut agents, subnqn) = written_volume(directory.path());
-    assert!(refusal(&agents, &["volume", "salvage", "v"]).contains("needs no salvage"));
+    expect_refusal(&agents, "volume salvage v", 4, "needs no salvage");
     let lost = [3, 4].map(|index| agents.list[index].config.name.clone());
     for index in [3, 4] {
         agents.kill(index).unwrap();
@@ -116,9 +111,10 @@ fn a_served_volume_is_salvaged_and_its_lost_nodes_can_be_removed() {
     wait_for_volume(&agents, "the volume is unavailable", |shown| {
         shown["info"]["health"] == "unavailable"
     });
-    let may_return =
-        |agents: &Agents| refusal(agents, &["volume", "salvage", "v", "--yes"]).contains("may still return");
-    agents.wait_until("both nodes are down", may_return).unwrap();
+    agents
+        .wait_until("both nodes are down", |agents| online(agents, 3))
+        .unwrap();
+    expect_refusal(&agents, "volume salvage v --yes", 4, "may still return");
     for node in &lost {
         wait_until_accepted(&agents, &["node", "out", node]);
     }
@@ -129,18 +125,13 @@ fn a_served_volume_is_salvaged_and_its_lost_nodes_can_be_removed() {
         (1..8 << 20).contains(&preview["lost_bytes"].as_u64().unwrap()),
         "{preview}"
     );
-    assert!(refusal(&agents, &["volume", "salvage", "v"]).contains("needs --yes"));
+    expect_refusal(&agents, "volume salvage v", 4, "needs --yes");
     let report = agents.weft_json(&["volume", "salvage", "v", "--yes"]).unwrap();
     assert_eq!(report["lost_ranges"], preview["lost_ranges"]);
     assert_eq!(report["recent_writes_may_be_missing"], false);
     check_blocks(&agents, &subnqn, &report);
-    assert!(
-        agents
-            .weft_ok(&["volume", "show", "v"])
-            .unwrap()
-            .contains("OFFSET")
-    );
-    assert!(agents.weft_ok(&["events", "v"]).unwrap().contains("was salvaged"));
+    assert_says!(agents.weft_ok(&["volume", "show", "v"]).unwrap(), "OFFSET");
+    assert_says!(agents.weft_ok(&["events", "v"]).unwrap(), "was salvaged");
     let blocks_lost = Advice::of(Code::BlocksLost, &agents);
     blocks_lost.run(&agents, "volume show", "");
 
@@ -174,23 +165,21 @@ fn neither_the_cache_nor_a_rewrite_hides_the_lost_blocks_of_a_base() {
         wait_until_accepted(&agents, &["node", "out", name]);
     }
     wait_until_accepted(&agents, &["volume", "salvage", "v", "--yes"]);
-    let fails = |agents: &Agents| {
-        let exported = agents.weft_ok(&export);
-        exported.is_err_and(|error| format!("{error:#}").contains("is lost"))
-    };
+    let fails = |agents: &Agents| agents.weft_ok(&export).is_err();
     agents.wait_until("the export finds a lost block", fails).unwrap();
+    assert_says!(agents.weft_ok(&export).unwrap_err(), "is lost");
 
     write_all(&agents, &subnqn);
     wait_for_volume(&agents, "the volume itself has no lost block", |shown| {
         shown["salvage"]["loss"]["lost_bytes"] == 0
     });
-    assert!(fails(&agents));
+    assert_says!(agents.weft_ok(&export).unwrap_err(), "is lost");
     let health = String::from_utf8(agents.weft(&["health"]).unwrap().stdout).unwrap();
     for finding in [
         "v@s (may have lost blocks)",
         "clone (may inherit lost blocks of v@s)",
     ] {
-        assert!(health.contains(finding), "{health}");
+        assert_says!(health, finding);
     }
 
     let is_blocked = |agents: &Agents| {
@@ -239,23 +228,18 @@ fn salvage_takeover_without(second: usize) -> bool {
         wait_until_accepted(&agents, &["node", "out", node]);
     }
     agents.wait_until("the takeover waits", is_down).unwrap();
-    let message = refusal(&agents, &["volume", "salvage", "v", "--yes"]);
+    let message = expect_refusal(&agents, "volume salvage v --yes", 4, "");
     if message.contains("its root") {
         return false;
     }
-    assert!(
-        message.contains(&format!("--powered-off {}", lost[0])),
-        "{message}"
-    );
+    assert_says!(message, format!("--powered-off {}", lost[0]));
     let command = ["volume", "salvage", "v", "--yes", "--powered-off", &lost[0]];
     let report = agents.weft_json(&command).unwrap();
     assert_eq!(report["recent_writes_may_be_missing"], true);
     check_blocks(&agents, &subnqn, &report);
-    assert!(
-        agents
-            .weft_ok(&["volume", "show", "v"])
-            .unwrap()
-            .contains("without a trace")
+    assert_says!(
+        agents.weft_ok(&["volume", "show", "v"]).unwrap(),
+        "without a trace"
     );
     wait_until_accepted(&agents, &["node", "remove", &lost[0]]);
     true

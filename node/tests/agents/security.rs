@@ -31,10 +31,8 @@ fn as_other(agents: &Agents, arguments: &[&str]) -> Output {
 
 #[track_caller]
 fn expect_failure(output: &Output, code: i32, text: &str) {
-    assert!(
-        output.status.code() == Some(code) && stderr(output).contains(text),
-        "{output:?}"
-    );
+    assert_eq!(output.status.code(), Some(code), "{output:?}");
+    weft_message::assert_says!(stderr(output), text);
 }
 
 pub(crate) fn node_credential(agents: &Agents, node: usize) -> Credential {

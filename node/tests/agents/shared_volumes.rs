@@ -247,9 +247,7 @@ fn reservations_hold_over_every_path_and_through_moves_takeovers_and_restarts() 
             );
         }
         let shown = agents.weft_ok(&["volume", "show", "v"]).unwrap();
-        assert!(
-            shown.contains("exclusive access, registrants only") && shown.contains("key 0x1"),
-            "{shown}"
-        );
+        assert!(shown.contains("key 0x1"), "{shown}");
+        weft_message::assert_says!(shown, "exclusive access, registrants only");
     });
 }

@@ -104,5 +104,5 @@ fn sighup_stops_an_agent_as_sigterm_does() {
     let mut agents = cluster(directory.path(), 1, 128);
     agents.signal(0, rustix::process::Signal::HUP).unwrap();
     assert!(agents.wait_for_exit(0).unwrap().success());
-    assert!(log(&agents, 0).contains("SIGHUP received; handing volumes"));
+    weft_message::assert_says!(log(&agents, 0), "SIGHUP received; handing volumes");
 }

@@ -8,8 +8,8 @@ use weft_node::local_cluster::Agents;
 use weft_proto::units::LbaRange;
 
 use crate::common::{
-    CHUNK_BLOCKS, HOSTNQN, attach, chunk_start, cluster, connect, expect_refusal, folder, on_host, pattern,
-    run, volume_with, write_chunk,
+    CHUNK_BLOCKS, HOSTNQN, attach, chunk_start, cluster, connect, expect_error, expect_refusal, folder,
+    on_host, pattern, run, volume_with, write_chunk,
 };
 use crate::recovery::{expect, kill_all, lose_data_dir, recover, start_all, wait_for_catalogs, write};
 
@@ -46,16 +46,16 @@ fn a_snapshot_keeps_its_contents_through_takeover_rebuild_and_revert() {
     let diff = run(&agents, "snapshot diff v one two");
     assert_eq!(diff["ranges"], json!([{ "offset": 0, "length": 4 * CHUNK }]));
     assert_eq!(run(&agents, "snapshot diff v one")["changed_bytes"], 8 * CHUNK);
-    expect_refusal(&agents, "snapshot create v one", 4, "v@one");
+    expect_error(&agents, "snapshot create v one", 4, &["name_taken", "name=v@one"]);
     expect_refusal(&agents, "snapshot create v a/b", 1, "a/b");
     expect_refusal(&agents, "snapshot delete v tow", 3, "two");
-    expect_refusal(&agents, "snapshot revert v one", 4, "weft volume detach v");
+    expect_error(&agents, "snapshot revert v one", 4, &["weft volume detach v"]);
 
     let one = attach(&agents, "v@one");
     expect(&agents, &one, 0..16, 1);
     let written = on_host(async { write_chunk(&connect(&agents, &one).await, 0, 9).await });
     assert_eq!(written, Err(BlockError::WriteProtected));
-    expect_refusal(&agents, "snapshot delete v one", 4, "--force");
+    expect_error(&agents, "snapshot delete v one", 4, &["--force"]);
 
     let owner = agents.owner("v").unwrap();
     agents.kill(owner).unwrap();
@@ -76,7 +76,7 @@ fn a_snapshot_keeps_its_contents_through_takeover_rebuild_and_revert() {
     run(&agents, "snapshot delete v two");
     expect(&agents, &one, 0..16, 1);
     expect_exclusive(&agents, &[4]);
-    expect_refusal(&agents, "volume delete v", 4, "--force");
+    expect_error(&agents, "volume delete v", 4, &["--force"]);
     let kinds = column(&run(&agents, "events --limit 1000"), "kind").to_string();
     assert!(
         kinds.contains("snapshot_created") && kinds.contains("snapshot_deleted"),
@@ -171,7 +171,12 @@ fn clones_run_on_other_servers_and_come_back_with_their_base_in_a_recovery() {
         assert!(zeroes.iter().all(|byte| *byte == 0));
     };
     expect_clones(&agents);
-    expect_refusal(&agents, "snapshot delete golden base", 4, "weft volume flatten a");
+    expect_error(
+        &agents,
+        "snapshot delete golden base",
+        4,
+        &["weft volume flatten a"],
+    );
 
     // The owner of the base fails.
     agents.kill(0).unwrap();

@@ -286,8 +286,5 @@ fn a_csi_driver_exits_after_a_panic() {
     let output = driver.into_inner().wait_with_output().unwrap();
     let log = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(1), "{log}");
-    assert!(
-        log.contains("a vital task has failed (signal-handler: panic in"),
-        "{log}"
-    );
+    weft_message::assert_says!(log, "a vital task has failed (signal-handler: panic in");
 }

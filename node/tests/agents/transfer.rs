@@ -8,7 +8,7 @@ use std::process::Stdio;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use crate::common::{HOSTNQN, attach, cluster, expect_refusal, folder, pattern, run};
+use crate::common::{HOSTNQN, attach, cluster, expect_error, expect_refusal, folder, pattern, run};
 
 fn sha256(bytes: &[u8]) -> Value {
     Sha256::digest(bytes)
@@ -53,7 +53,7 @@ fn an_image_comes_back_as_it_went_in_through_files_and_pipes() {
         .unwrap();
     child.stdin.take().unwrap().write_all(&image[..1 << 20]).unwrap();
     let refusal = String::from_utf8(child.wait_with_output().unwrap().stderr).unwrap();
-    assert!(refusal.contains("--length or --checksum"), "{refusal}");
+    weft_message::assert_says!(refusal, "--length or --checksum");
     let mut command = agents.command(&["volume", "import", "-", "b", "--force"]);
     let mut child = command
         .stdin(Stdio::piped())
@@ -136,11 +136,11 @@ fn an_image_comes_back_as_it_went_in_through_files_and_pipes() {
     let mut command = agents.command(&["volume", "import", "-", "d", "--force"]);
     let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
     child.stdin.as_mut().unwrap().write_all(&image).unwrap();
-    expect_refusal(
+    expect_error(
         &agents,
         &format!("volume attach d.importing --host {HOSTNQN}"),
         4,
-        "unfinished import",
+        &["not_allowed"],
     );
     child.kill().unwrap();
     child.wait().unwrap();

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::common::{attach, cluster, expect_refusal, folder, run, volume_with};
+use crate::common::{attach, cluster, expect_error, folder, run, volume_with};
 use crate::recovery::{expect, write};
 
 #[test]
@@ -27,7 +27,7 @@ fn a_pool_with_a_trash_keeps_deleted_volumes_for_its_period() {
         entry["purge_at"].as_u64().unwrap() - entry["deleted_at"].as_u64().unwrap(),
         86_400
     );
-    expect_refusal(&agents, "volume show v", 3, "v");
+    expect_error(&agents, "volume show v", 3, &["not_found", "name=v"]);
 
     // The name is free.
     let second = volume_with(&agents, "v", "16MiB", "2+1");
@@ -35,14 +35,14 @@ fn a_pool_with_a_trash_keeps_deleted_volumes_for_its_period() {
         second, volume,
         "a host of the deleted volume must not reach the new one"
     );
-    expect_refusal(&agents, "trash restore v", 4, "--as");
+    expect_error(&agents, "trash restore v", 4, &["--as"]);
     run(&agents, "trash restore v --as first");
     expect(&agents, &attach(&agents, "first"), 0..8, 1);
     expect(&agents, &attach(&agents, "first@s"), 0..8, 1);
 
     run(&agents, "volume delete v --force");
     run(&agents, "trash purge v");
-    expect_refusal(&agents, "trash restore v", 3, "v");
+    expect_error(&agents, "trash restore v", 3, &["not_found", "name=v"]);
     run(&agents, "pool set default --trash 1s");
     run(&agents, "volume delete first --force");
     agents

@@ -8,7 +8,7 @@ use weft_csi::proto::ModifyRequest;
 use weft_node::config::ApiConfig;
 use weft_node::local_cluster::Agents;
 
-use crate::common::{expect_refusal, folder, on_host, run};
+use crate::common::{expect_error, expect_refusal, folder, on_host, run};
 use crate::csi::{Driver, code, map, new_volume};
 use crate::http::{Http, cluster};
 
@@ -67,7 +67,12 @@ fn sign_in(agents: &Agents, admin: &Http, credential: Value) -> Http {
 
 fn command_line(agents: &Agents) {
     let set = "volume set cli --weight 7 --compression lz4 --unpin --ec";
-    expect_refusal(agents, &format!("{set} 8+2"), 4, "needs 10 servers");
+    expect_error(
+        agents,
+        &format!("{set} 8+2"),
+        4,
+        &["too_few_domains", "needed=10"],
+    );
     expect_settings(agents, "cli", 8, "off", 100);
     let qos = json!({ "max_iops": 0, "max_bytes_per_second": 0, "burst_ms": 100, "weight": 7 });
     let printed = json!({
@@ -135,7 +140,7 @@ async fn csi(agents: &Agents, directory: &Path) {
         code(controller.create_volume(clone.clone()).await),
         Code::ResourceExhausted
     );
-    expect_refusal(agents, "volume show clone", 3, "not found");
+    expect_error(agents, "volume show clone", 3, &["not_found"]);
     assert_eq!(run(agents, "volume show csi")["info"]["snapshots"], 0);
     clone.parameters.remove("ec");
     controller.create_volume(clone).await.unwrap();

@@ -420,6 +420,6 @@ mod tests {
             "drives 1 and 2 were lost one after the other"
         );
         let error = check(&[1, 2, 5]).expect_err("two of three drives may still take writes");
-        assert!(error.to_string().ends_with("d2, d5"), "{error}");
+        weft_message::assert_says!(error, "d2, d5$");
     }
 }

@@ -137,7 +137,7 @@ fn the_stated_capacity_can_be_written_and_a_full_pool_has_room_for_overwrites_an
             uuid: [0; 16],
             ..new_volume("more")
         }));
-        assert!(refusal.to_string().contains("is full"), "{refusal}");
+        weft_message::assert_says!(refusal, "is full");
         let overwrites = std::iter::repeat_with(|| pool.grant(VolumeId(1), BandPurpose::Overdue))
             .take_while(|granted| *granted);
         assert!(overwrites.count() > 100);
@@ -378,8 +378,16 @@ impl Pool {
     }
 }
 
-fn is_refused(reply: &Reply, reason: &str) -> bool {
-    matches!(reply, Reply::Refused(refusal) if refusal.to_string().contains(reason))
+#[track_caller]
+fn expect_no_room(reply: &Reply, words: &str) {
+    let Reply::Refused(Refusal::Conflict(message)) = reply else {
+        panic!("{reply:?}")
+    };
+    assert!(matches!(
+        message.reason(),
+        Some(weft_message::Reason::NoRoom { .. })
+    ));
+    weft_message::assert_says!(message, words);
 }
 
 #[test]
@@ -395,15 +403,12 @@ fn a_guaranteed_volume_is_written_whole_in_a_pool_that_others_have_filled() {
         after.total_bytes.abs_diff(before.total_bytes) < SIZE / 100,
         "{after:?}"
     );
-    assert!(is_refused(
-        &pool.guarantee(thin, true),
-        "no room to guarantee 1 GiB"
-    ));
+    expect_no_room(&pool.guarantee(thin, true), "no room to guarantee 1 GiB");
     let grow = Command::ResizeVolume {
         volume: kept,
         size_bytes: 2 * SIZE,
     };
-    assert!(is_refused(&pool.0.state.apply(grow), "no room to guarantee"));
+    expect_no_room(&pool.0.state.apply(grow), "no room to guarantee");
 
     let taken = pool.fill_one(thin, u64::MAX);
     assert!(
@@ -412,7 +417,7 @@ fn a_guaranteed_volume_is_written_whole_in_a_pool_that_others_have_filled() {
     );
     assert!(pool.fill_one(kept, SIZE) >= SIZE);
     assert!(pool.admission_of(thin).is_closed());
-    assert!(is_refused(&pool.snapshot(kept, 1), "no room for a snapshot"));
+    expect_no_room(&pool.snapshot(kept, 1), "no room for a snapshot");
     pool.guarantee(kept, false);
     assert_eq!(pool.snapshot(kept, 1), Reply::Applied);
 }
@@ -432,7 +437,7 @@ fn a_guarantee_counts_against_the_quota_and_beside_snapshots() {
         bytes: 2 * SIZE,
     };
     pool.0.accept(quota.into());
-    assert!(is_refused(&pool.guarantee(other, true), "quota"));
+    expect_no_room(&pool.guarantee(other, true), "quota");
     assert!(pool.fill_one(other, u64::MAX) < SIZE / 2 + SIZE / 16);
     assert_eq!(pool.admission_of(kept), Admission::Open);
 }
@@ -447,7 +452,7 @@ fn a_snapshot_counts_what_a_guaranteed_volume_has_written_since_its_last_root() 
     for _ in 0..SIZE / (2 * MIB) {
         assert!(pool.grant(volume, BandPurpose::User));
     }
-    assert!(is_refused(&pool.snapshot(volume, 2), "no room for a snapshot"));
+    expect_no_room(&pool.snapshot(volume, 2), "no room for a snapshot");
 }
 
 #[test]
@@ -475,7 +480,7 @@ fn a_guaranteed_volume_gets_no_snapshot_while_the_room_is_unknown() {
         let state = DriveState::Failed;
         pool.0.accept(Command::SetDriveState { drive, state });
     }
-    assert!(is_refused(&pool.snapshot(kept, 1), "no room for a snapshot"));
+    expect_no_room(&pool.snapshot(kept, 1), "no room for a snapshot");
     assert_eq!(pool.snapshot(other, 2), Reply::Applied);
 }
 
@@ -514,7 +519,7 @@ fn a_guaranteed_volume_gets_no_host_while_its_export_holds_the_room() {
     }
     let mut exported = exported.clone();
     let refusal = pool.0.state.check_guarantee_for_host(&exported, &host);
-    assert!(refusal.unwrap_err().to_string().contains("is being exported"));
+    weft_message::assert_says!(refusal.unwrap_err(), "is being exported");
     exported.services.snapshots.clear();
     assert_eq!(pool.0.state.check_guarantee_for_host(&exported, &host), Ok(()));
 }

@@ -341,10 +341,7 @@ mod tests {
             assert!(waits(&cluster));
             let health = crate::health::assess(&cluster.state, &Default::default(), &Default::default(), 9);
             let advice = Vec::from_iter(health.checks.iter().map(|check| &*check.action)).join("\n");
-            assert!(
-                advice.contains("volume salvage") && !advice.contains("drive remove"),
-                "{advice}"
-            );
+            weft_message::assert_says!(advice, "volume salvage", "!drive remove");
 
             let found = cluster.state.map.volumes[&volume].clone();
             cluster.accept(Command::Salvage(SalvageCommand::Start {

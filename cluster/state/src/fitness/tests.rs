@@ -58,18 +58,14 @@ fn an_unreachable_owner_is_asked_to_hand_over_and_is_ended_if_it_does_not() {
     assert_eq!(led.cluster.state.map.volumes[&volume].move_to, Some(NodeId(2)));
     assert!(led.cluster.state.map.is_live(IncarnationId(1)));
     let links = led.check("link_fault").unwrap();
-    assert!(
-        links
-            .message
-            .contains("node-2 to node-1 (data port 192.0.2.1:4420: connections get no reply)")
+    weft_message::assert_says!(
+        links.message,
+        "node-2 to node-1 (data port 192.0.2.1:4420: connections get no reply)"
     );
     led.run(5, &first_port_is_blocked);
     assert_ne!(led.owner(volume), FIRST);
     let down = led.check("node_down").unwrap();
-    assert!(
-        down.message.contains("node-1 (its control port is open)"),
-        "{down:?}"
-    );
+    weft_message::assert_says!(down.message, "node-1 (its control port is open)");
     led.cluster.start(FIRST);
     led.run(9, NO_FAULT);
     assert!(
@@ -181,6 +177,9 @@ fn repeated_stalls_are_a_warning_and_a_single_stall_is_a_note() {
         });
         let check = led.check("agent_starved");
         assert_eq!(check.as_ref().map(|check| check.severity), severity);
-        assert!(check.is_none_or(|check| check.subjects == ["node-2"] && check.message.contains("1.3 s")));
+        if let Some(check) = check {
+            assert_eq!(check.subjects, ["node-2"]);
+            weft_message::assert_says!(check.message, "1.3 s");
+        }
     }
 }

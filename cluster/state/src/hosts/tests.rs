@@ -12,6 +12,7 @@ use crate::map::hosts::{Holder, Kind};
 use crate::secrets::HOLDERS_MAX;
 use crate::tests::{Checked, new_volume};
 use crate::{Command, Level, Reply};
+use weft_message::assert_says;
 
 /// A secure cluster of level 4 with two volumes.
 fn cluster() -> (Checked, VolumeId, VolumeId) {
@@ -89,12 +90,7 @@ fn only_the_names_of_this_cluster_are_guests_and_adapters() {
 fn an_adapters_secrets_come_and_go_with_its_attachment() {
     let (mut cluster, volume, _) = cluster();
     let host = own_name(&cluster, "adapter:a:01");
-    assert!(
-        cluster
-            .refuse(allow(volume, &host))
-            .to_string()
-            .contains("needs a secret")
-    );
+    assert_says!(cluster.refuse(allow(volume, &host)), "needs a secret");
     let disallow = Command::DisallowHost {
         volume,
         host: host.clone(),
@@ -151,16 +147,11 @@ fn another_volume_cannot_take_or_reveal_an_adapters_secrets() {
         allow_adapter(other, &host, "taken"),
         allow_adapter(other, &shared, "old"),
     ] {
-        assert!(cluster.refuse(command).to_string().contains("another volume"));
+        assert_says!(cluster.refuse(command), "another volume");
     }
     let mut new = new_volume("new");
     new.allowed_hosts.insert(host);
-    assert!(
-        cluster
-            .refuse(Command::CreateVolume(new))
-            .to_string()
-            .contains("reserved")
-    );
+    assert_says!(cluster.refuse(Command::CreateVolume(new)), "reserved");
     cluster.refuse(allow_adapter(other, &"nqn.host".parse().unwrap(), "taken"));
     cluster.accept(Command::DeleteVolume { volume: other });
     assert!(cluster.state.map.has_secrets(&shared));
@@ -174,11 +165,9 @@ fn an_attachment_without_a_secret_stays_and_gets_one_unless_it_was_detached() {
     cluster.accept(allow(volume, &host));
     cluster.state.map.level = Level::MAX;
     assert_eq!(cluster.accept(allow(volume, &host)), Reply::Unchanged);
-    let action = "run `weft adapter secure` on the server of adapter a".to_owned();
-    assert_eq!(
-        check(&cluster, "adapter_without_secret"),
-        Some((Severity::Warning, action))
-    );
+    let (severity, action) = check(&cluster, "adapter_without_secret").unwrap();
+    assert_eq!(severity, Severity::Warning);
+    assert_says!(action, "^run `weft adapter secure` on the server of adapter a$");
     let secure = |host| {
         let secrets = secrets("new");
         Command::from(HostCommand::SecureAdapter {
@@ -225,11 +214,9 @@ fn requiring_secrets_locks_no_attached_host_out() {
     let require = |is_required| Command::from(HostCommand::RequireSecrets(is_required));
     cluster.accept(allow(volume, &host));
     let (severity, action) = check(&cluster, "host_without_secret").unwrap();
-    assert!(
-        severity == Severity::Warning && action.contains("secure 'nqn.a b'`"),
-        "{action}"
-    );
-    assert!(cluster.refuse(require(true)).to_string().contains("nqn.a b"));
+    assert_eq!(severity, Severity::Warning, "{action}");
+    assert_says!(action, "secure 'nqn.a b'`");
+    assert_says!(cluster.refuse(require(true)), "nqn.a b");
     cluster.accept(store(&host, "a"));
     cluster.accept(require(true));
     assert!(
@@ -250,12 +237,7 @@ fn requiring_secrets_locks_no_attached_host_out() {
     };
     let refused = [share, Command::CreateVolume(with_host), remove];
     for command in refused.clone() {
-        assert!(
-            cluster
-                .refuse(command)
-                .to_string()
-                .contains("this cluster requires")
-        );
+        assert_says!(cluster.refuse(command), "this cluster requires");
     }
     cluster.accept(require(false));
     for command in refused {

@@ -120,7 +120,7 @@ mod tests {
             ("host1", "10.0.0.5"),
             ("10.0.0.5:4420", "10.0.0.5"),
         ] {
-            assert!(text.parse::<Network>().unwrap_err().contains(named), "{text}");
+            weft_message::assert_says!(text.parse::<Network>().unwrap_err(), named);
         }
     }
 }

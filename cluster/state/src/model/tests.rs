@@ -262,7 +262,7 @@ fn fast_bands_of_a_former_code_are_a_gap_and_keep_their_pool() {
     cluster.accept(set_fast(None));
     cluster.next_epoch(volume);
     let refusal = cluster.refuse(Command::DeletePool { pool: fast }).to_string();
-    assert!(refusal.contains("still hold data of volume v"), "{refusal}");
+    weft_message::assert_says!(refusal, "still hold data of volume v");
     cluster.publish(volume, 0);
     assert_eq!(cluster.verdict(volume).pools, [POOL].into());
     cluster.accept(Command::DeletePool { pool: fast });

@@ -37,10 +37,7 @@ fn a_newer_mark_stops_every_grant_and_every_deletion() {
         check(2, 0, 0),
     ] {
         let refusal = cluster.refuse(command).to_string();
-        assert!(
-            refusal.contains("older than drive drive-1") && refusal.contains("weft recover"),
-            "{refusal}"
-        );
+        weft_message::assert_says!(refusal, "older than drive drive-1", "weft recover");
     }
 }
 

@@ -308,10 +308,7 @@ fn a_pool_that_has_grown_from_one_server_is_marked_until_its_bands_are_separated
 fn a_rule_or_a_drain_that_does_not_fit_is_refused() {
     let mut cluster = serving(&[3, 2, 2], geometry(4, 2), DomainLevel::Drive, 1);
     let refusal = cluster.refuse(set_rule(DomainLevel::Node, 1)).to_string();
-    assert!(
-        refusal.contains("volume v is 4+2") && refusal.contains("hold 3 of"),
-        "{refusal}"
-    );
+    weft_message::assert_says!(refusal, "volume v is 4+2", "hold 3 of");
     for (domain, shards) in [
         (DomainLevel::Drive, 2),
         (DomainLevel::Node, 0),

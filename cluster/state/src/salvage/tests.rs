@@ -1,3 +1,4 @@
+use weft_message::assert_says;
 use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, StripeNumber, VolumeId};
 
 use crate::command::drives::HealCommand;
@@ -17,7 +18,7 @@ fn blocked_takeover() -> (Checked, VolumeId) {
     let mut cluster = Checked::cluster(4, 64, geometry(1, 1));
     let volume = cluster.volume("v");
     cluster.serve(volume, 1);
-    assert!(refusal(&mut cluster, preview(volume, 1)).contains("needs no salvage"));
+    assert_says!(refusal(&mut cluster, preview(volume, 1)), "needs no salvage");
     for incarnation in [1, 2].map(IncarnationId) {
         cluster.accept(Command::MarkDead { incarnation });
     }
@@ -64,11 +65,15 @@ fn a_salvage_is_refused_while_a_missing_drive_may_return() {
     mark_out(&mut cluster, &LOST, Origin::Automatic);
     mark_out(&mut cluster, &LOST[..1], Origin::Operator);
     for command in [preview(volume, 1), start(volume, 1, &LOST, Some(1))] {
-        assert!(refusal(&mut cluster, command).contains("may still return with its data: drive-2;"));
+        assert_says!(
+            refusal(&mut cluster, command),
+            "may still return with its data: drive-2;"
+        );
     }
     mark_out(&mut cluster, &LOST, Origin::Operator);
-    assert!(
-        refusal(&mut cluster, start(volume, 1, &LOST[..1], Some(1))).contains("changed since the preview")
+    assert_says!(
+        refusal(&mut cluster, start(volume, 1, &LOST[..1], Some(1))),
+        "changed since the preview"
     );
 }
 
@@ -82,7 +87,10 @@ fn the_fence_is_waived_only_for_a_former_owner_that_is_stated_to_be_off() {
         Err(Refusal::NotFenced { .. })
     ));
     for powered_off in [None, Some(2)] {
-        assert!(refusal(&mut cluster, start(volume, 2, &LOST, powered_off)).contains("--powered-off node-1"));
+        assert_says!(
+            refusal(&mut cluster, start(volume, 2, &LOST, powered_off)),
+            "--powered-off node-1"
+        );
     }
     cluster.accept(start(volume, 2, &LOST, Some(1)));
     assert!(

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weft_message::assert_says;
 use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, PoolId, VolumeId};
 
 use crate::command::NewNode;
@@ -188,20 +189,14 @@ fn an_authority_is_dropped_only_when_nobody_depends_on_it() {
     cluster.certify_admin(7, 300).unwrap_err();
     cluster.accept(Command::RemoveNode { node: NodeId(3) });
     cluster.change(SecurityCommand::RevokeNode(NodeId(3))).unwrap();
-    assert!(
-        cluster
-            .rotate(9, 0)
-            .unwrap_err()
-            .to_string()
-            .contains("credential `admin`")
-    );
+    assert_says!(cluster.rotate(9, 0).unwrap_err(), "credential `admin`");
     assert!(cluster.has_check("authority_exposed", 0));
     cluster.certify_admin(8, 300).unwrap();
     cluster.change(SecurityCommand::ConfirmPrograms).unwrap();
     cluster.accept(Command::MarkDead {
         incarnation: IncarnationId(1),
     });
-    assert!(cluster.rotate(9, 0).unwrap_err().to_string().contains("is down"));
+    assert_says!(cluster.rotate(9, 0).unwrap_err(), "is down");
     cluster.start(NodeId(1));
     cluster.rotate(9, 0).unwrap();
     assert!(cluster.state.security.keys.keys().copied().eq(2..=9));
@@ -214,7 +209,7 @@ fn from_level_7_on_an_authority_is_dropped_only_when_programs_have_a_newer_one()
     let mut refused = Vec::new();
     for number in 2..=17 {
         if let Err(refusal) = cluster.rotate(number, 0) {
-            assert!(refusal.to_string().contains("--programs-updated"), "{refusal}");
+            assert_says!(refusal, "--programs-updated");
             refused.push(number);
             cluster.change(SecurityCommand::ConfirmPrograms).unwrap();
             cluster.rotate(number, 0).unwrap();

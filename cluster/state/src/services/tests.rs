@@ -84,7 +84,7 @@ impl Checked {
     #[track_caller]
     pub(crate) fn refuses(&mut self, command: impl Into<Command>, text: &str) {
         let refusal = self.refuse(command.into()).to_string();
-        assert!(refusal.contains(text), "{refusal}");
+        weft_message::assert_says!(refusal, text);
     }
 
     fn run_due(&mut self, now: u64) {

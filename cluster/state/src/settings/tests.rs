@@ -67,7 +67,7 @@ fn another_pool_brings_its_own_erasure_code() {
 fn each_parameter_sets_an_option_of_its_level() {
     for parameter in VolumeOptions::PARAMETERS {
         let mut options = VolumeOptions::default();
-        assert!(options.set(parameter, "?").unwrap().unwrap_err().contains("`?`"));
+        weft_message::assert_says!(options.set(parameter, "?").unwrap().unwrap_err(), "`?`");
         assert_eq!(options.stored().level(), Level::INITIAL);
         options.set(parameter, "True").unwrap().unwrap();
         assert!(options.stored().level() >= Level::PROTECTION, "{parameter}");

@@ -30,10 +30,7 @@ fn only_its_holder_renews_a_reservation() {
         reserve(None, 2, 1),
         reserve(Some("a"), 2, 2),
     ] {
-        assert_eq!(
-            cluster.refuse(other).to_string(),
-            "a has reserved the stop of node-1"
-        );
+        weft_message::assert_says!(cluster.refuse(other), "^a has reserved the stop of node-1$");
     }
     cluster.start(NodeId(1));
     cluster.refuse(reserve(Some("b"), 2, 2));

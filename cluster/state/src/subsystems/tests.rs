@@ -114,5 +114,5 @@ fn below_level_3_the_released_rules_apply() {
     assert!(cluster.state.retired_nqns.is_empty());
     create(&mut cluster, &"x".repeat(64), 3);
     let refusal = cluster.refuse(request(&"x".repeat(65), 4));
-    assert!(refusal.to_string().contains("weft upgrade finish"), "{refusal}");
+    weft_message::assert_says!(refusal, "weft upgrade finish");
 }

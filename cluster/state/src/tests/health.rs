@@ -4,6 +4,7 @@ mod voters;
 
 use std::collections::BTreeSet;
 
+use weft_message::assert_says;
 use weft_proto::band::{Band, BandPurpose, ChunkSize, Geometry};
 use weft_proto::id::{BandId, DriveId, Epoch, IncarnationId, NodeId, PoolId, VolumeId};
 use weft_proto::units::MIB;
@@ -181,11 +182,9 @@ fn thin_volumes_a_wide_default_and_a_small_cluster_are_only_notes() {
         ["pool_overcommitted", "pool_geometry", "no_failover"]
     );
     assert_eq!(cluster.health().status, HealthStatus::Ok);
-    assert!(
-        cluster
-            .check(Code::PoolGeometry)
-            .action
-            .contains("`weft pool set pool --ec 1+1`")
+    assert_says!(
+        cluster.check(Code::PoolGeometry).action,
+        "`weft pool set pool --ec 1+1`"
     );
 }
 
@@ -216,12 +215,9 @@ fn one_dead_server_is_one_cause_with_one_step() {
         groups[0].cause.action.clone()
     };
     let action = step(&cluster, &["volume_critical", "voter_down", "no_voter_to_spare"]);
-    assert!(
-        action.starts_with("stop no other node; start the agent on node-3"),
-        "{action}"
-    );
+    assert_says!(action, "^stop no other node; start the agent on node-3");
     assert!(action.find("`weft join`").unwrap() < action.find("`weft node out node-3`").unwrap());
-    assert!(!cluster.check(Code::VolumeCritical).action.contains(" out "));
+    assert_says!(cluster.check(Code::VolumeCritical).action, "! out ");
 
     cluster.drive(3).out = Some(Origin::Operator);
     cluster.reported().healing.blocked = Some(Blocked::NoSpareDomain);
@@ -234,28 +230,17 @@ fn one_dead_server_is_one_cause_with_one_step() {
             "no_voter_to_spare",
         ],
     );
-    assert!(
-        action.contains("`weft join`") && !action.contains("node out"),
-        "{action}"
-    );
+    assert_says!(action, "`weft join`", "!node out");
 }
 
 #[test]
 fn a_node_whose_data_is_needed_earns_no_advice_to_give_it_up() {
     let mut cluster = Cluster::roomy();
     [6, 4, 3].into_iter().for_each(|node| cluster.kill(node));
-    assert!(
-        cluster
-            .check(Code::NodeDown)
-            .action
-            .contains("`weft node out node-3`")
-    );
+    assert_says!(cluster.check(Code::NodeDown).action, "`weft node out node-3`");
     cluster.kill(2);
     let action = cluster.check(Code::NodeDown).action;
-    assert!(
-        action.contains("do not erase") && !action.contains("`weft"),
-        "{action}"
-    );
+    assert_says!(action, "do not erase", "!`weft");
     let checks = cluster.health().checks;
     let first = CheckGroup::of(&checks).remove(0);
     assert_eq!(
@@ -304,10 +289,10 @@ fn the_advice_for_a_link_fits_its_symptom() {
         };
         cluster.agent(2).links.insert(NodeId(3), link);
         cluster.agent(2).drives.unreachable = [DriveId(3)].into();
-        assert!(cluster.check(Code::LinkFault).action.starts_with(advice));
+        assert_says!(cluster.check(Code::LinkFault).action, format!("^{advice}"));
         assert_eq!(cluster.check(Code::DrivePathDown).causes, ["link_fault"]);
         cluster.kill(3);
-        assert!(cluster.check(Code::NodeDown).action.contains(advice));
+        assert_says!(cluster.check(Code::NodeDown).action, advice);
     }
 }
 
@@ -329,12 +314,7 @@ fn an_adapter_is_down_if_both_probing_nodes_say_so() {
         cluster.agent(node).agent.silent_adapters = [("compute".into(), Symptom::Refused)].into();
         assert_eq!(cluster.health().status, expected);
     }
-    assert!(
-        cluster
-            .check(Code::AdapterDown)
-            .action
-            .starts_with("start adapter compute")
-    );
+    assert_says!(cluster.check(Code::AdapterDown).action, "^start adapter compute");
 }
 
 #[test]
@@ -364,7 +344,7 @@ fn a_drive_that_only_the_owner_misses_earns_no_advice_to_take_it_out() {
     cluster.report();
     cluster.drive(3).condition = cluster.drive(2).condition;
     let action = cluster.check(Code::VolumeCritical).action;
-    assert!(action.contains("links") && !action.contains(" out "), "{action}");
+    assert_says!(action, "links", "! out ");
 }
 
 #[test]
@@ -379,7 +359,7 @@ fn each_loss_shows_before_the_owner_reports_it_and_afterwards() {
         assert_eq!(cluster.redundancy(), expected, "with a stale report");
         cluster.report();
         assert_eq!(cluster.redundancy(), expected);
-        assert!(cluster.check(code).message.contains(&format!("drive-{node}")));
+        assert_says!(cluster.check(code).message, format!("drive-{node}"));
     }
     for drive in 2..=4 {
         cluster.drive(drive).state = DriveState::Failed;
@@ -408,7 +388,7 @@ fn a_leader_without_reports_is_not_ok_and_reads_the_directory() {
     assert_eq!(cluster.codes(), ["agent_not_reporting"]);
     assert_eq!(cluster.health().status, HealthStatus::Warning);
     let check = cluster.check(Code::AgentNotReporting);
-    assert!(check.message.ends_with("node-5 and 1 more"), "{check:?}");
+    assert_says!(check.message, "node-5 and 1 more$");
     assert_eq!((check.count, check.subjects.len()), (6, 6));
     cluster.kill(4);
     assert_eq!(cluster.redundancy(), (VolumeHealth::Degraded, 1));
@@ -429,12 +409,7 @@ fn a_volume_without_a_lease_or_an_owner_is_unavailable() {
     let volume = cluster.volume;
     cluster.agent(2).unserved.insert(volume);
     assert_eq!(cluster.redundancy(), (VolumeHealth::Unavailable, 0));
-    assert!(
-        cluster
-            .check(Code::VolumeUnavailable)
-            .message
-            .contains("node-1 is down")
-    );
+    assert_says!(cluster.check(Code::VolumeUnavailable).message, "node-1 is down");
     cluster.volume().phase = Phase::Deleting { owner: None };
     assert!(cluster.health().volumes.is_empty());
 }
@@ -450,10 +425,7 @@ fn a_takeover_that_cannot_finish_names_its_own_cause() {
     cluster.report();
     cluster.agent(2).unserved.insert(volume);
     let check = cluster.check(Code::VolumeUnavailable);
-    assert!(
-        check.action.starts_with("the log of the agent on node-2"),
-        "{check:?}"
-    );
+    assert_says!(check.action, "^the log of the agent on node-2");
 
     for drive in 1..=4 {
         let chunks = cluster.checked.state.chunks_mut(DriveId(drive)).unwrap();
@@ -461,28 +433,16 @@ fn a_takeover_that_cannot_finish_names_its_own_cause() {
     }
     cluster.checked.state.update_sums();
     let check = cluster.check(Code::VolumeUnavailable);
-    assert!(
-        check.message.contains("no free band") && check.causes.is_empty(),
-        "{check:?}"
-    );
+    assert!(check.causes.is_empty(), "{check:?}");
+    assert_says!(check.message, "no free band");
 }
 
 #[test]
 fn a_partial_scrub_shows_its_damage_and_waits_for_the_drives() {
     let mut cluster = Cluster::roomy();
     cluster.volume().scrub.partial = pass(NOW - 8 * DAY, 2);
-    assert!(
-        cluster
-            .check(Code::DataDamaged)
-            .message
-            .contains("damaged shards: 2")
-    );
-    assert!(
-        cluster
-            .check(Code::ScrubOverdue)
-            .action
-            .starts_with("bring back or rebuild")
-    );
+    assert_says!(cluster.check(Code::DataDamaged).message, "damaged shards: 2");
+    assert_says!(cluster.check(Code::ScrubOverdue).action, "^bring back or rebuild");
 }
 
 #[test]
@@ -534,22 +494,13 @@ fn missing_chunks_wait_until_their_drive_is_out_and_a_blocked_rebuild_says_what_
         (recovery.waiting_bytes, recovery.progress.rebuild_bytes),
         (0, MIB)
     );
-    assert!(
-        cluster
-            .check(Code::VolumeDegraded)
-            .action
-            .contains("weft rebuild watch")
-    );
+    assert_says!(cluster.check(Code::VolumeDegraded).action, "weft rebuild watch");
     cluster.reported().healing.blocked = Some(Blocked::NoSpareDomain);
     let check = cluster.check(Code::HealingBlocked);
-    assert!(
-        check
-            .message
-            .contains("2+2 needs 4 failure domains, and 3 are usable")
-    );
-    assert!(check.action.contains("add a node with drives"));
+    assert_says!(check.message, "2+2 needs 4 failure domains, and 3 are usable");
+    assert_says!(check.action, "add a node with drives");
     cluster.reported().healing.blocked = Some(Blocked::NoSpace);
-    assert!(cluster.check(Code::HealingBlocked).action.contains("add drives"));
+    assert_says!(cluster.check(Code::HealingBlocked).action, "add drives");
     cluster.reported().healing.blocked = Some(Blocked::Damaged);
     assert_eq!(cluster.check(Code::DataDamaged).severity, Severity::Error);
 }
@@ -660,10 +611,8 @@ fn each_fault_raises_its_check_and_no_other() {
         assert_eq!(cluster.codes(), expected);
         let check = cluster.check(code);
         assert_eq!((check.severity, check.subjects[0].as_str()), (severity, subject));
-        assert!(
-            check.message.contains(subject) && !check.action.is_empty(),
-            "{check:?}"
-        );
+        assert!(!check.action.is_empty(), "{check:?}");
+        assert_says!(check.message, subject);
     }
 }
 

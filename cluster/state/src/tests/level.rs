@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use weft_message::assert_says;
 use weft_proto::id::{HostId, IncarnationId, NodeId, PoolId};
 
 use super::{Checked, geometry, new_node};
@@ -101,10 +102,7 @@ fn an_old_agent_neither_joins_nor_starts_after_the_raise() {
             matches!(refusal, Refusal::Invalid { .. }),
             "the first release decodes it"
         );
-        assert!(
-            refusal.to_string().contains("the cluster is at level 1"),
-            "{refusal}"
-        );
+        assert_says!(refusal, "the cluster is at level 1");
     }
 }
 
@@ -113,10 +111,7 @@ fn a_command_of_a_higher_level_is_refused_with_the_way_out() {
     let mut cluster = cluster();
     let refusal = weft_message::Message::from(cluster.refuse(SET_CONSTANT));
     let refusal = refusal.as_str();
-    assert!(
-        refusal.contains("level 1") && refusal.contains("`weft upgrade finish`"),
-        "{refusal}"
-    );
+    assert_says!(refusal, "level 1", "`weft upgrade finish`");
     assert_eq!(Command::Batch(vec![SET_CONSTANT]).level(), Level(1));
     cluster.accept(raise(&cluster));
     assert_eq!(cluster.accept(SET_CONSTANT), Reply::Applied);
@@ -145,10 +140,7 @@ fn the_reserve_follows_the_replicated_constants() {
         constant: Constant::MapDivisor,
         value: 0,
     };
-    assert_eq!(
-        cluster.refuse(zero).to_string(),
-        "invalid MapDivisor: 2 to 273, not 0"
-    );
+    assert_says!(cluster.refuse(zero), "^invalid MapDivisor: 2 to 273, not 0$");
 }
 
 #[test]
@@ -168,7 +160,7 @@ fn from_level_3_on_a_node_changes_its_control_address_only_while_it_is_down() {
         .propose_level(Level::RECOVERY, &reports(&[3, 3, 3]));
     cluster.accept(raise.unwrap());
     let refusal = cluster.refuse(moved("second:7420")).to_string();
-    assert!(refusal.contains("first:7420"), "{refusal}");
+    assert_says!(refusal, "first:7420");
     assert_eq!(cluster.accept(moved("first:7420")), Reply::Unchanged);
     cluster.accept(Command::MarkDead {
         incarnation: IncarnationId(2),

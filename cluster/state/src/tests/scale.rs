@@ -173,7 +173,7 @@ fn volumes_keep_their_paths_when_the_cluster_outgrows_the_slots() {
         volume: old,
         node: extra,
     });
-    assert!(refusal.to_string().contains("127 nodes at most"), "{refusal}");
+    weft_message::assert_says!(refusal, "127 nodes at most");
 
     let new = cluster.volume("new");
     assert_eq!(

@@ -89,7 +89,7 @@ impl Checked {
 
     fn expect_conflict(&mut self, command: impl Into<Command>, text: &str) {
         let refusal = self.refuse(command.into()).to_string();
-        assert!(refusal.contains(text), "{refusal}");
+        weft_message::assert_says!(refusal, text);
     }
 }
 

@@ -108,11 +108,9 @@ fn a_leaders_wrong_clock_is_named_and_ends_no_maintenance() {
     led.cluster
         .accept(Command::Heal(HealCommand::SetMaintenance { node, until }));
     led.run(59, &shifted(1, 10 * DAY));
-    assert!(
-        led.check("clock_skew")
-            .unwrap()
-            .message
-            .ends_with(": node-1 (10 days ahead)")
+    weft_message::assert_says!(
+        led.check("clock_skew").unwrap().message,
+        ": node-1 (10 days ahead)$"
     );
     assert!(led.check("node_maintenance").is_some());
     led.run(1, &shifted(1, -DAY));

@@ -124,7 +124,7 @@ impl Cluster {
 
     fn expect_refusal(&mut self, command: Command, text: &str) {
         let refusal = self.0.refuse(command).to_string();
-        assert!(refusal.contains(text), "{refusal}");
+        weft_message::assert_says!(refusal, text);
     }
 }
 

@@ -56,7 +56,7 @@ fn an_option_becomes_the_field_of_the_operation() {
             "`key_file` in the agent's configuration",
         ),
     ] {
-        assert_eq!(rendered(id, &message), expected);
+        weft_message::assert_says!(rendered(id, &message), format!("^{expected}$"));
     }
 }
 

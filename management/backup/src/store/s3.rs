@@ -385,12 +385,7 @@ mod tests {
                 .unwrap(),
             "id"
         );
-        assert!(
-            with("i\nd")
-                .unwrap_err()
-                .to_string()
-                .starts_with("AWS_ACCESS_KEY_ID has")
-        );
+        weft_message::assert_says!(with("i\nd").unwrap_err(), "^AWS_ACCESS_KEY_ID has");
     }
 
     #[test]

@@ -31,7 +31,7 @@ async fn no_prune_frees_the_data_of_a_backup_whose_manifest_is_away() {
         keep(&repository, 14).await,
         repository.prune(|_| Ok(Vec::new()), false).await,
     ] {
-        assert!(refused.unwrap_err().to_string().contains("manifests of v@s0,"));
+        weft_message::assert_says!(refused.unwrap_err(), "manifests of v@s0,");
     }
     fs::rename(&aside, &manifest).unwrap();
     assert_eq!(keep(&repository, 14).await.unwrap(), Pruned::default());
@@ -136,6 +136,6 @@ async fn a_restore_skips_damaged_and_unreadable_objects_but_not_a_repository_tha
 
     fs::rename(location.to_string(), directory.path().join("unmounted")).unwrap();
     let error = repository.restore_from(&manifest, &sink, 0).await.unwrap_err();
-    assert!(error.to_string().contains("gone away"), "{error}");
+    weft_message::assert_says!(error, "gone away");
     assert_eq!(sink.skipped.take(), []);
 }

@@ -231,7 +231,7 @@ async fn nothing_is_written_below_an_empty_mount_point() {
         .back_up(&repository, false)
         .await
         .unwrap_err();
-    assert!(error.to_string().contains("mounted"), "{error}");
+    weft_message::assert_says!(error, "mounted");
     assert_eq!(fs::read_dir(location.to_string()).unwrap().count(), 0);
 }
 

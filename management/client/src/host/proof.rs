@@ -439,9 +439,6 @@ mod tests {
         let known = addresses_of(&[from("192.0.2.1")]);
         check_no_newcomer(&host, &known, &[from("192.0.2.1")]).unwrap();
         let refusal = check_no_newcomer(&host, &known, &[from("192.0.2.1"), from("192.0.2.2")]).unwrap_err();
-        assert!(
-            refusal.to_string().starts_with("192.0.2.2 has connected"),
-            "{refusal}"
-        );
+        weft_message::assert_says!(refusal, "^192.0.2.2 has connected");
     }
 }

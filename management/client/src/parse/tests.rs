@@ -46,7 +46,7 @@ fn sizes_are_never_rounded_or_guessed() {
         ("1,5TiB", "not a size"),
     ] {
         let error = size(text).unwrap_err();
-        assert!(error.contains(text) && error.contains(hint), "{error}");
+        weft_message::assert_says!(error, text, hint);
     }
     for text in [
         "", ".", "x", "G", "-1GiB", "+1GiB", "1.2.3G", "1e3M", "1 0G", "1iB", "1é",

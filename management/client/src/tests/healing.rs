@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use weft_health::HealthStatus;
+use weft_message::assert_says;
 use weft_state::Level;
 use weft_state::events::Event;
 use weft_state::map::{DriveClass, DriveState, NodeState, Origin};
@@ -29,9 +30,9 @@ fn a_rebuild_is_not_done_before_the_owners_have_noticed_it() {
         (false, 1 << 20, 0)
     );
     let advice = waiting.waiting.unwrap();
-    assert!(
-        advice.starts_with("waiting for a-1 to return; for a rebuild, join another server"),
-        "{advice}"
+    assert_says!(
+        advice,
+        "^waiting for a-1 to return; for a rebuild, join another server"
     );
     let mut with_spare = map.clone();
     for id in [8, 9] {
@@ -43,11 +44,11 @@ fn a_rebuild_is_not_done_before_the_owners_have_noticed_it() {
         with_spare.nodes.insert(node.id, node);
         with_spare.drives.insert(drive.id, drive);
     }
-    assert_eq!(
+    assert_says!(
         RebuildStatus::new(&with_spare, &status(), &reported())
             .waiting
             .unwrap(),
-        "waiting for a-1 to return: the rebuild starts after 10m of absence; `weft node out a` starts the rebuild now"
+        "^waiting for a-1 to return: the rebuild starts after 10m of absence; `weft node out a` starts the rebuild now$"
     );
 
     map.drives.get_mut(&DriveId(1)).unwrap().out = Some(Origin::Operator);
@@ -67,9 +68,9 @@ fn rebalancing_is_pending_until_a_new_server_has_started_or_is_given_up() {
     let pending = |map: &ClusterMap| rebuild::pending_rebalancing(map, &reported());
     assert_eq!(pending(&map), None);
     map.nodes.get_mut(&NodeId(1)).unwrap().incarnation = None;
-    assert_eq!(
+    assert_says!(
         pending(&map).unwrap(),
-        "waiting for the agent of the new server a to start; `weft node out a` gives its drives up"
+        "^waiting for the agent of the new server a to start; `weft node out a` gives its drives up$"
     );
     map.drives.get_mut(&DriveId(1)).unwrap().out = Some(Origin::Operator);
     assert_eq!(pending(&map), None);
@@ -97,16 +98,17 @@ fn a_drain_is_done_only_when_the_node_owns_nothing_and_the_voters_can_spare_it()
     assert!(progress(&map, &status).done);
     status.voters = vec![NodeId(2)];
     let voting = progress(&map, &status);
-    assert!(!voting.done && voting.blocked.unwrap().contains("vote"));
+    assert!(!voting.done);
+    assert_says!(voting.blocked.unwrap(), "vote");
 }
 
 #[test]
 fn voters_that_are_down_or_removed_do_not_count() {
     let (map, mut status) = (map(), status());
     let shortfall = |status: &Status| quorum::shortfall(&map, status, &BTreeSet::new());
-    assert_eq!(
+    assert_says!(
         shortfall(&status).unwrap(),
-        "the Raft group needs 2 of its 2 voters, and would have 1 without a"
+        "^the Raft group needs 2 of its 2 voters, and would have 1 without a$"
     );
     status.voters = vec![NodeId(2), NodeId(9)];
     assert!(shortfall(&status).is_some());
@@ -125,12 +127,12 @@ fn a_failure_never_leads_to_the_advice_of_a_narrower_code() {
     let mut pool = map.pools[&PoolId(1)].clone();
     pool.domain = DomainLevel::Drive;
     let advice = |map: &ClusterMap| refusal::unusable_default(map, &pool).unwrap();
-    assert_eq!(
-        advice(&map).hint().map(|hint| hint.as_str()),
-        Some("add some, or run `weft pool set default --ec 2+1`")
+    assert_says!(
+        advice(&map).hint().unwrap(),
+        "^add some, or run `weft pool set default --ec 2+1`$"
     );
     map.drives.get_mut(&DriveId(3)).unwrap().state = DriveState::Failed;
-    assert_eq!(advice(&map).hint().map(|hint| hint.as_str()), Some("add some"));
+    assert_says!(advice(&map).hint().unwrap(), "^add some$");
 }
 
 #[test]
@@ -147,7 +149,7 @@ fn without_a_leader_each_node_is_listed_once() {
     ];
     let survey = survey.map(|(address, agent)| (address.to_owned(), agent)).into();
     let NoLeader { error, health } = NoLeader::new(&["localhost:1".to_owned()], &survey);
-    assert!(error.message().ends_with("start the agents of b (127.0.0.1:2)"));
+    assert_says!(error.message(), "start the agents of b (127.0.0.1:2)$");
     assert_eq!(
         (health.status, health.checks[0].code.as_str()),
         (HealthStatus::Error, "no_leader")
@@ -176,10 +178,7 @@ fn an_agent_that_replies_only_at_a_new_address_leads_to_the_advice_to_join() {
     let survey = survey.map(|(address, agent)| (address.to_owned(), agent)).into();
     let NoLeader { error, health } = NoLeader::new(&["10.1.0.1:1".to_owned()], &survey);
     for advice in [error.hint().unwrap().as_str(), &health.checks[1].action] {
-        assert!(
-            advice.contains("weft join --cluster 10.1.0.1:1 --agent"),
-            "{advice}"
-        );
+        assert_says!(advice, "weft join --cluster 10.1.0.1:1 --agent");
     }
 }
 

@@ -58,7 +58,7 @@ fn execute(
 fn expect_no_change(mut state: ClusterState, role: &Role, change: &VolumeChange, text: &str) -> Error {
     let before = state.map.clone();
     let error = execute(before.clone(), role, change, |command| Ok(state.apply(command))).unwrap_err();
-    assert!(error.message().contains(text), "{error}");
+    weft_message::assert_says!(error.message(), text);
     assert_eq!(state.map, before);
     error
 }
@@ -135,7 +135,7 @@ fn nothing_follows_a_reencoding_without_room() {
             available_mib: 1,
         }))
     });
-    assert!(result.unwrap_err().message().contains("would need"));
+    weft_message::assert_says!(result.unwrap_err().message(), "would need");
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn race_reports_what_was_applied() {
     })
     .unwrap_err();
     let outcomes = "; applied: limits, compression, name; not applied: size";
-    assert!(error.message().ends_with(outcomes), "{error}");
+    weft_message::assert_says!(error.message(), format!("{outcomes}$"));
 }
 
 #[test]

@@ -99,7 +99,7 @@ fn only_a_streamed_container_needs_scratch_space() {
     let error = import(stream(&image), scratch(Some(directory.path().join("none"))))
         .err()
         .unwrap();
-    assert!(error.to_string().contains("TMPDIR"));
+    weft_message::assert_says!(error, "TMPDIR");
     let _reader = weft_image::Reader::open(stream(&image), scratch(Some(directory.path().into()))).unwrap();
     assert_eq!(directory.path().read_dir().unwrap().count(), 0);
 }

@@ -77,7 +77,7 @@ fn raw_means_the_bytes_as_they_are() {
     ] {
         let imported = import(file(&image), options).unwrap();
         assert!(imported.disk() == *expected);
-        assert!(imported.summary.warnings[0].contains("taken as a raw disk"));
+        weft_message::assert_says!(imported.summary.warnings[0], "taken as a raw disk");
     }
 }
 

@@ -121,7 +121,10 @@ fn a_container_that_was_not_closed_needs_force() {
         );
         let mut options = declared(name, format);
         options.force = true;
-        assert!(import(file(&image), options).unwrap().summary.warnings[0].contains("not closed"));
+        weft_message::assert_says!(
+            import(file(&image), options).unwrap().summary.warnings[0],
+            "not closed"
+        );
     }
 }
 

@@ -122,7 +122,7 @@ pub(crate) fn import(input: Input, options: Options) -> Result<Imported, Error> 
 #[track_caller]
 pub(crate) fn assert_refused<T>(result: Result<T, Error>, expected: &str) {
     match result.err() {
-        Some(Error::Refused(text)) if text.contains(expected) => {}
+        Some(Error::Refused(text)) => weft_message::assert_says!(text, expected),
         other => panic!("expected a refusal with {expected:?}, got {other:?}"),
     }
 }

@@ -45,7 +45,7 @@ fn file_is_sparse_private_and_appears_when_complete() {
     assert_eq!(metadata.len(), 1 << 40);
     assert_eq!(metadata.mode() & 0o777, 0o600);
     assert!(metadata.blocks() < 8192);
-    assert!(Writer::create(&path, 1, false, true).is_err_and(|error| error.to_string().contains("--force")));
+    weft_message::assert_says!(Writer::create(&path, 1, false, true).err().unwrap(), "--force");
 }
 
 #[test]
@@ -84,10 +84,7 @@ fn a_raw_file_never_gets_the_name_of_another_format() {
     let directory = tempfile::tempdir().unwrap();
     let create = |name: &str| Writer::create(&directory.path().join(name), 512, true, true);
     for name in ["x.qcow2", "X.VMDK", "x.raw.zst", "x.gz", "x.vhd"] {
-        assert!(
-            create(name).is_err_and(|error| error.to_string().contains("an export is raw")),
-            "{name}"
-        );
+        weft_message::assert_says!(create(name).err().expect(name), "an export is raw");
     }
     for name in ["x", "x.img", "qcow2", "x.qcow2.raw"] {
         create(name).unwrap();

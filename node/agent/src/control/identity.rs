@@ -148,7 +148,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let first = DataDir::open(directory.path()).unwrap();
         let error = DataDir::open(directory.path()).unwrap_err().to_string();
-        assert!(error.contains("in use by another agent"), "{error}");
+        weft_message::assert_says!(error, "in use by another agent");
         let _inherited_by_a_child = first.lock.try_clone().unwrap();
         drop(first);
         DataDir::open(directory.path()).unwrap();

@@ -275,13 +275,7 @@ mod tests {
                 .write(Lba(lba), std::slice::from_ref(&foreign), Durability::Cached)
                 .await
                 .unwrap();
-            assert!(
-                sign(&device)
-                    .await
-                    .unwrap_err()
-                    .to_string()
-                    .contains("holds other data")
-            );
+            weft_message::assert_says!(sign(&device).await.unwrap_err(), "holds other data");
             let range = LbaRange {
                 start: Lba(lba),
                 count: 1,

@@ -63,6 +63,6 @@ mod tests {
         write(&file, &guests).unwrap();
         assert_eq!(read(&file).unwrap(), guests);
         std::fs::write(&file, "{").unwrap();
-        assert!(format!("{:#}", read(&file).unwrap_err()).contains("guests.json"));
+        weft_message::assert_says!(format!("{:#}", read(&file).unwrap_err()), "guests.json");
     }
 }

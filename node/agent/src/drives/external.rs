@@ -492,7 +492,7 @@ mod tests {
     fn a_target_without_preempt_and_abort_is_told_which_spdk_has_it() {
         let explained = |status| explain_preempt(ReservationError::Refused(status)).to_string();
         // Invalid Field in Command, and Internal Error.
-        assert!(explained(Status(0x002)).contains("26.01"));
+        weft_message::assert_says!(explained(Status(0x002)), "26.01");
         assert!(!explained(Status(0x006)).contains("SPDK"));
     }
 }

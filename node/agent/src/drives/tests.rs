@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
 use weft_common::config::DriveConfig;
+use weft_message::assert_says;
 use weft_proto::band::DriveClass;
 use weft_proto::id::{ClusterId, HostId};
 use weft_state::map::{Cluster, Settings};
@@ -69,9 +70,9 @@ fn adding_a_drive_that_hangs_times_out_and_can_be_repeated() {
         tokio::task::spawn_blocking(move || released.recv());
         let error = open(Duration::from_millis(10)).await.map(drop).unwrap_err();
         let path = config.path.display();
-        assert_eq!(
-            error.to_string(),
-            format!("drive {path} did not open in time; check the device and try again")
+        assert_says!(
+            error,
+            format!("^drive {path} did not open in time; check the device and try again$")
         );
 
         // The abandoned attempt goes on, and holds the drive's lock until it ends.
@@ -98,16 +99,16 @@ fn a_label_that_is_written_too_late_is_finished_under_the_lock_and_then_found() 
         let labelled = label_within(drive, cluster(), false, Duration::from_secs(1)).await;
         tokio::time::resume();
         let path = config.path.display();
-        assert_eq!(
-            labelled.map(drop).unwrap_err().to_string(),
-            format!("drive {path} did not write its label in time; check the device and try again")
+        assert_says!(
+            labelled.map(drop).unwrap_err(),
+            format!("^drive {path} did not write its label in time; check the device and try again$")
         );
         assert!(std::fs::File::open(&config.path).unwrap().try_lock().is_err());
 
         let drive = loop {
             match open().await {
                 Ok(drive) => break drive,
-                Err(error) => assert!(error.to_string().contains("in use"), "{error:#}"),
+                Err(error) => assert_says!(error, "in use"),
             }
         };
         let written = drive.uuid().expect("the abandoned attempt has labelled it");
@@ -130,7 +131,7 @@ fn force_does_not_overwrite_a_label_written_after_the_check() {
         let drive = LocalDrive::open(&config, "drive".into()).await.unwrap();
         let other = label_from_another_server(&drive).await;
         let error = drive.label(&cluster(), true).await.map(drop).unwrap_err();
-        assert!(error.to_string().contains("by another server"), "{error}");
+        assert_says!(error, "by another server");
         let found = weft_block::label::read(&drive.device()).await.unwrap();
         assert_eq!(found.label.drive_uuid, other.drive_uuid);
     });
@@ -146,20 +147,14 @@ fn only_the_last_server_to_label_an_unreservable_lun_adds_it() {
         drive.expect_reserved(false).unwrap();
         drive.is_unreservable.set(true);
         drive.expect_reserved(true).unwrap();
-        assert!(
-            drive
-                .expect_reserved(false)
-                .unwrap_err()
-                .to_string()
-                .contains("--allow-unreserved")
-        );
+        assert_says!(drive.expect_reserved(false).unwrap_err(), "--allow-unreserved");
         let slow = drive.confirm_label(Duration::from_secs(4)).await.unwrap_err();
-        assert!(slow.to_string().contains("took 4.0s"), "{slow}");
+        assert_says!(slow, "took 4.0s");
         drive.confirm_label(Duration::ZERO).await.unwrap();
 
         label_from_another_server(&drive).await;
         let error = drive.confirm_label(Duration::ZERO).await.unwrap_err();
-        assert!(error.to_string().contains("by another server"), "{error}");
+        assert_says!(error, "by another server");
     });
 }
 

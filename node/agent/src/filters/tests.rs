@@ -91,13 +91,13 @@ async fn blocks_are_stored_encoded_and_a_refused_command_has_no_effect() {
 
 #[tokio::test]
 async fn no_command_passes_until_the_filters_exist() {
-    assert_eq!(
+    weft_message::assert_says!(
         filters("other").retry().unwrap(),
-        "the agent's program lacks filter other"
+        "^the agent's program lacks filter other$"
     );
     let keyed = filters("keyed");
     let device = keyed.above(MemoryDrive::device(1 << 20), false);
-    assert_eq!(keyed.retry().unwrap(), "filter keyed: no key\\n");
+    weft_message::assert_says!(keyed.retry().unwrap(), "^filter keyed: no key\\n$");
     assert_eq!(write(&device, 0, 1).await, Err(BlockError::NotReady));
     assert_eq!(device.read(range(0)).await, Err(BlockError::NotReady));
     assert_eq!(

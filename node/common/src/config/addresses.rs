@@ -198,7 +198,7 @@ mod tests {
             ),
         ] {
             let error = parse(&[line]).unwrap_err();
-            assert!(error.contains(hint), "{error}");
+            weft_message::assert_says!(error, hint);
         }
     }
 }

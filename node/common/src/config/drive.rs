@@ -187,9 +187,6 @@ mod tests {
             assert_eq!(config.indirection_unit.map(IndirectionUnit::rows), rows, "{keys}");
         }
         let error = parse("indirection_unit = '48KiB'").unwrap_err().to_string();
-        assert!(
-            error.contains("`48KiB` is not an indirection unit; use 4KiB"),
-            "{error}"
-        );
+        weft_message::assert_says!(error, "`48KiB` is not an indirection unit; use 4KiB");
     }
 }

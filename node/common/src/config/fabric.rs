@@ -198,7 +198,7 @@ mod tests {
                 "expected one of `saturated`, `never`, `always`",
             ),
         ] {
-            assert!(parse(fabric).unwrap_err().contains(text), "{fabric}");
+            weft_message::assert_says!(parse(fabric).unwrap_err(), text);
         }
     }
 
@@ -227,7 +227,7 @@ mod tests {
             ("advertise = '10.0.0.1:1'", "give one for each"),
         ] {
             let error = parse(fabric).unwrap_err();
-            assert!(error.contains(expected), "{fabric}: {error}");
+            weft_message::assert_says!(error, expected);
         }
     }
 }

@@ -116,12 +116,13 @@ mod tests {
             .guests
             .ids()
             .unwrap_err();
-        assert!(
-            format!("{unknown:#}").starts_with("guests.socket_group: \"no such group\" is not in /etc/group")
+        weft_message::assert_says!(
+            format!("{unknown:#}"),
+            "^guests.socket_group: \"no such group\" is not in /etc/group"
         );
         for mode in ["0680", "4600", "rw", ""] {
             let error = parse(&format!("socket_mode = '{mode}'")).unwrap_err();
-            assert!(error.to_string().contains("expected octal"), "{error}");
+            weft_message::assert_says!(error, "expected octal");
         }
     }
 }

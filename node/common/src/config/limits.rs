@@ -120,9 +120,9 @@ mod tests {
     fn limits_that_no_controller_fits_into_are_refused() {
         let parse = |keys: &str| Config::parse(&format!("name = 'n'\ndata_dir = '/x'\n[limits]\n{keys}"));
         assert_eq!(parse("").unwrap().limits.limits(), weft_target::Limits::default());
-        assert_eq!(
-            parse("host_connections = 16").unwrap_err().to_string(),
-            "limits.host_connections is 16, expected 17 to 1048576"
+        weft_message::assert_says!(
+            parse("host_connections = 16").unwrap_err(),
+            "^limits.host_connections is 16, expected 17 to 1048576$"
         );
         parse("host_connections = 5\nhost_io_queues = 4").unwrap();
     }

@@ -197,6 +197,8 @@ pub(super) fn is_same_file(a: &Path, b: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use weft_message::assert_says;
+
     use super::*;
 
     /// Creates `files`, and returns the resolved data directory and drive, and the warnings.
@@ -228,15 +230,11 @@ mod tests {
     fn paths_are_relative_to_the_file_or_the_home_directory() {
         let (paths, warnings) = resolve("~/weft", "./d.img", &["cwd/~/weft/lock"]).unwrap();
         assert_eq!(paths, ["home/weft", "etc/d.img"]);
-        assert!(warnings.contains("holds no cluster state"), "{warnings}");
+        assert_says!(warnings, "holds no cluster state");
         let (paths, warnings) = resolve("data", "/dev/x", &["etc/data/identity.json"]).unwrap();
         assert_eq!(paths, ["etc/data", "/dev/x"]);
         assert_eq!(warnings, "");
-        assert!(
-            resolve("~other/weft", "/dev/x", &[])
-                .unwrap_err()
-                .contains("~USER")
-        );
+        assert_says!(resolve("~other/weft", "/dev/x", &[]).unwrap_err(), "~USER");
     }
 
     #[test]
@@ -244,10 +242,10 @@ mod tests {
         for written in ["data", "~/weft", "~other"] {
             let files = [&format!("cwd/{written}/identity.json"), "etc/data/lock"];
             let error = resolve(written, "absent.img", &files).unwrap_err();
-            assert!(error.contains(&format!("/cwd/{written} holds data")), "{error}");
+            assert_says!(error, format!("/cwd/{written} holds data"));
         }
         let error = resolve("/x", "d.img", &["cwd/d.img"]).unwrap_err();
-        assert!(error.contains("/cwd/d.img holds data"), "{error}");
+        assert_says!(error, "/cwd/d.img holds data");
     }
 
     #[test]
@@ -260,20 +258,18 @@ mod tests {
         ] {
             let start = format!("data_dir = {written:?} {problem}");
             let error = resolve(written, "/dev/x", &["etc/agent.toml"]).unwrap_err();
-            assert!(
-                error.starts_with(&start) && error.contains("/var/lib/weft"),
-                "{error}"
-            );
+            assert!(error.starts_with(&start), "{error}");
+            assert_says!(error, "/var/lib/weft");
             for (base, file) in [("etc", "lock"), ("etc", "identity.json")] {
                 let directory = Path::new(base).join(written);
                 let file = directory.join(file);
                 let (paths, warnings) = resolve(written, "/dev/x", &[file.to_str().unwrap()]).unwrap();
                 assert_eq!(Path::new(&paths[0]), directory);
-                assert!(warnings.contains(&start), "{warnings}");
+                assert_says!(warnings, start);
             }
         }
         let warnings = resolve("/x", "", &["etc/a", "cwd/b"]).unwrap().1;
-        assert!(warnings.starts_with("drive.path = \"\" is empty"), "{warnings}");
+        assert_says!(warnings, "^drive.path = \"\" is empty");
         assert_eq!(resolve("/srv/a$/b~", "/dev/x", &[]).unwrap().1, "");
     }
 
@@ -298,8 +294,8 @@ mod tests {
                 peer = [{name = 'p', cluster = ['127.0.0.1:1'], credential_file = P}]";
             let warnings = warnings(&lines.replace('P', &format!("{written:?}")));
             assert_eq!(warnings.len(), lines.matches('P').count(), "{warnings:?}");
-            assert!(warnings[0].starts_with(&format!("drive.path = {written:?} ")));
-            assert!(warnings[0].contains(&format!("here it means {meaning}.")));
+            assert_says!(warnings[0], format!("^drive.path = {written:?} "));
+            assert_says!(warnings[0], format!("here it means {meaning}."));
         }
         assert_eq!(
             warnings("engine.read_cache = ''"),
@@ -316,7 +312,7 @@ mod tests {
             ["cwd/d.img", "etc/d.img"],
         ] {
             let error = resolve("data", "d.img", &files).unwrap_err();
-            assert!(error.contains("ambiguous"), "{error}");
+            assert_says!(error, "ambiguous");
         }
     }
 }

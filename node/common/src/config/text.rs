@@ -147,14 +147,14 @@ mod tests {
             ] {
                 let expected =
                     format!("line 3, `[{name}]`: {name} is a list; write `[[{name}]]` above each entry");
-                assert!(error(&lines).starts_with(&expected), "{}", error(&lines));
+                weft_message::assert_says!(error(&lines), format!("^{expected}"));
             }
         }
         let keys = KEYS.iter().map(|(table, _)| *table);
         for name in keys.filter(|table| !["", "drive", "peer", "repository"].contains(table)) {
-            assert_eq!(
+            weft_message::assert_says!(
                 error(&format!("[[ {name} ]] # x")),
-                format!("line 3, `[[ {name} ]] # x`: {name} is a single table; write `[{name}]`, once")
+                format!("^line 3, `[[ {name} ]] # x`: {name} is a single table; write `[{name}]`, once$")
             );
         }
     }
@@ -178,20 +178,17 @@ mod tests {
             ("rack =\u{3000}'r'", "column 7 has a typographic space (U+3000)"),
         ] {
             let error = error(line);
-            assert!(
-                error.starts_with("line 3, `") && error.contains(expected),
-                "{error}"
-            );
+            weft_message::assert_says!(error, "^line 3, `", expected);
         }
     }
 
     #[test]
     fn other_errors_have_their_line_and_the_parsers_message() {
-        assert_eq!(
+        weft_message::assert_says!(
             error("rack = 1 # “one”"),
-            "line 3, `rack = 1 # “one”`: invalid type: integer `1`, expected a string"
+            "^line 3, `rack = 1 # “one”`: invalid type: integer `1`, expected a string$"
         );
-        assert_eq!(error("[[drive]]"), "line 3, `[[drive]]`: missing field `path`");
+        weft_message::assert_says!(error("[[drive]]"), "^line 3, `[[drive]]`: missing field `path`$");
         assert_eq!(
             Config::parse("name = 'n'").unwrap_err().to_string(),
             "missing field `data_dir`"
@@ -201,11 +198,11 @@ mod tests {
     #[test]
     fn a_lookalike_in_a_value_is_a_warning_or_explains_the_error() {
         let invalid = error("rack = 'r–1'");
-        assert!(
-            invalid.ends_with("also, rack = \"r–1\" has the dash – (U+2013); type a hyphen (-)"),
-            "{invalid}"
+        weft_message::assert_says!(
+            invalid,
+            "also, rack = \"r–1\" has the dash – (U+2013); type a hyphen (-)$"
         );
-        assert!(error("'rack\u{a0}' = 'r'").starts_with(r"unknown key `rack\u{a0}`"));
+        weft_message::assert_says!(error("'rack\u{a0}' = 'r'"), r"^unknown key `rack\u{a0}`");
         let text = format!(
             "{START}[[drive]]\npath = '/d\u{a0}'\n[[drive]]\npath = '/e '\n[[drive]]\npath = '/é f' # –"
         );

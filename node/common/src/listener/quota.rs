@@ -107,7 +107,7 @@ mod tests {
         let propose = "/weft.metadata.v1.Metadata/Propose";
         read(request(propose, REQUEST_BYTES_MAX)).await.unwrap();
         let refusal = read(request(propose, REQUEST_BYTES_MAX + 1)).await.unwrap_err();
-        assert!(refusal.message().contains("128 KiB"), "{refusal}");
+        weft_message::assert_says!(refusal.message(), "128 KiB");
         read(request(WRITE, (1 << 20) + 100)).await.unwrap();
         read(request(WRITE, 2 << 20)).await.unwrap_err();
     }

@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use weft_health::Code;
+use weft_message::assert_says;
+use weft_message::{Part, Step};
 use weft_node::config::{ApiConfig, RepositoryConfig};
 use weft_node::local_cluster::Agents;
 use weft_state::security::AUTHORITIES_MAX;
@@ -37,7 +39,8 @@ fn a_dead_server_of_three_is_replaced() {
     down.run(&agents, "node out", "");
     let advises_removal = |agents: &Agents| {
         let check = super::finding(&super::health(agents), Code::NodeDown);
-        check.is_some_and(|check| check.action.ends_with("good, run `weft node remove n3`"))
+        let removal = Part::Step(Step::new("node remove", "n3"));
+        check.is_some_and(|check| check.advice.last() == Some(&removal))
     };
     agents.wait_until("n3 is rebuilt", advises_removal).unwrap();
     let rebuilt = Advice::of(Code::NodeDown, &agents);
@@ -91,10 +94,8 @@ fn the_security_status_names_the_node_that_keeps_a_cluster_open() {
     assert_eq!(enabled.status.code(), Some(4), "{enabled:?}");
     let advice = Advice::of(Code::SecurityUnfinished, &agents);
     let status = advice.run(&agents, "security status", "");
-    assert!(
-        status["phase"] == "enrolling" && status.to_string().contains("n2"),
-        "{status}"
-    );
+    assert_eq!(status["phase"], "enrolling", "{status}");
+    assert_says!(status, "n2");
     agents.resume(1).unwrap();
     advice.expect_gone(&agents);
 }
@@ -208,7 +209,7 @@ fn a_backup_that_stays_damaged_is_pruned() {
 
     run(&agents, SCHEDULE);
     let advice = Advice::of(Code::BackupDamaged, &agents);
-    assert!(advice.check.message.contains("v@old"), "{:?}", advice.check);
+    assert_says!(advice.check.message, "v@old");
     advice.run_until_accepted(&agents, "backup prune", &format!("old {}", location.display()));
     advice.expect_gone(&agents);
 }
@@ -231,11 +232,7 @@ fn a_repository_that_hangs_is_failing_until_it_responds() {
     fs::hard_link(&fifo, &link).unwrap();
     fs::rename(&link, &head).unwrap();
     let advice = Advice::of(Code::RepositoryFailing, &agents);
-    assert!(
-        advice.check.message.contains("no response for 20 s"),
-        "{:?}",
-        advice.check
-    );
+    assert_says!(advice.check.message, "no response for 20 s");
 
     fs::rename(&saved, &head).unwrap();
     fs::write(&fifo, fs::read(&head).unwrap()).unwrap();

@@ -132,11 +132,7 @@ pub(super) fn follow(code: Code, mut world: World, cause: fn(&mut World), steps:
                 operator.run(&advice, start, "");
             }
             Step::Do(phrase, deed) => {
-                assert!(
-                    advice.check.action.contains(phrase),
-                    "no {phrase} in {:#?}",
-                    advice.check
-                );
+                weft_message::assert_says!(advice.check.action, phrase);
                 operator.change(deed);
             }
             Step::Next => advice = operator.advice(code),

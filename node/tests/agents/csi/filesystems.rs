@@ -8,6 +8,7 @@ use std::process::Command;
 use tonic::{Code, Status};
 use weft_client::{ByteRange, Client};
 use weft_csi::proto::*;
+use weft_message::assert_says;
 use weft_node::local_cluster::Agents;
 
 use super::{Driver, MIB, capability, code, new_volume};
@@ -26,7 +27,7 @@ async fn write_block(agents: &Agents, volume: &str, offset: u64, byte: u8) {
     let contents = client(agents).contents(volume).await.unwrap();
     let write = async {
         while let Err(error) = contents.write(offset, vec![byte; 4096]).await {
-            assert!(error.message().contains("is attached"), "{error}");
+            assert_says!(error.message(), "is attached");
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     };
@@ -62,7 +63,8 @@ fn commit(directory: &Path, name: &str) {
 #[track_caller]
 fn expect_error<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, text: &str) {
     let error = result.unwrap_err();
-    assert!(error.code() == code && error.message().contains(text), "{error}");
+    assert_eq!(error.code(), code, "{error}");
+    assert_says!(error.message(), text);
 }
 
 #[track_caller]
@@ -410,10 +412,8 @@ fn a_dead_or_damaged_file_system_is_reported_and_checked() {
             assert!(!driver.condition(kind).await.abnormal);
             tool("xfs_io", &["-x", "-c", "shutdown"], &pod);
             let condition = driver.condition(kind).await;
-            assert!(
-                condition.abnormal && condition.message.contains("shut down"),
-                "{condition:?}"
-            );
+            assert!(condition.abnormal, "{condition:?}");
+            assert_says!(condition.message, "shut down");
             expect_error(
                 driver.publish(kind, "reader", &usage, true).await,
                 Code::FailedPrecondition,

@@ -78,7 +78,7 @@ fn the_driver_is_ready_with_its_cluster_and_records_calls_without_secrets() {
             "CreateVolume has succeeded name=\"v\"",
             "ControllerPublishVolume has failed volume_id=\"v\"",
         ] {
-            assert!(written.contains(line), "{written}");
+            weft_message::assert_says!(written, line);
         }
         assert!(!written.contains(&secret[12..40]), "{written}");
         let metrics = scrape(&written);

@@ -62,7 +62,7 @@ fn only_a_removed_drive_with_its_own_label_is_erased() {
     }
     let expect_refusal = |agents: &Agents, drive, path: Option<&Path>, reason: &str| {
         let message = erase(agents, drive, path).unwrap_err();
-        assert!(message.contains(reason), "{message}");
+        weft_message::assert_says!(message, reason);
     };
     let remove = |agents: &Agents, name| {
         agents.weft_ok(&["drive", "remove", name]).unwrap();

@@ -3,9 +3,11 @@
 use std::fs;
 use std::path::Path;
 
+use weft_health::Code;
 use weft_node::local_cluster::Agents;
 
 use super::{listed, wait_for_state};
+use crate::advice::wait_for_finding;
 use crate::common::{cluster, connect, expect_chunk, folder, on_host, serves, volume_with, write_chunk};
 
 fn create_blank(path: &Path) {
@@ -43,12 +45,10 @@ fn a_blank_device_fails_no_drive_until_it_is_added_in_its_place() {
         .wait_until("the agent serves", |agents| serves(agents, "n3"))
         .unwrap();
     wait_for_state(&agents, "n3-drive1", "offline");
-    let advises = |agents: &Agents| {
-        String::from_utf8_lossy(&agents.weft(&["health"]).unwrap().stdout).contains("it has no label")
-    };
-    agents
-        .wait_until("health names the blank device", advises)
-        .unwrap();
+    weft_message::assert_says!(
+        wait_for_finding(&agents, Code::DriveLeftOut).message,
+        "it has no label"
+    );
     assert_eq!(listed(&agents, "n3-drive1")["state"], "offline");
 
     assert_eq!(add(&agents, &path), "n3-drive1-2");

@@ -7,7 +7,9 @@ use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
 
 use super::{eventually, expect, json};
-use crate::common::{HOSTNQN, agents, connect, expect_chunk, folder, on_host, write_chunk};
+use crate::common::{
+    HOSTNQN, agents, connect, expect_chunk, folder, on_host, wait_for_new_agents, write_chunk,
+};
 
 fn servers(directory: &Path, drives: &[u32]) -> Agents {
     let mut agents = agents(directory, 0, 128);
@@ -65,10 +67,7 @@ fn three_servers_lose_one_after_another_was_offline_under_writes() {
     );
     let shown = expect(&agents, "pool show wide", 0, "FIELD");
     let shown = Vec::from_iter(shown.split_whitespace()).join(" ");
-    assert!(
-        shown.contains("ec 4+2 domain node shards-per-domain 2") && shown.ends_with("trash none"),
-        "{shown}"
-    );
+    weft_message::assert_says!(shown, "ec 4+2 domain node shards-per-domain 2", "trash none$");
     let settings = expect(&agents, "pool set --help", 0, "Example");
     let (_, flags) = settings.split_once("Options:").unwrap();
     let flags = flags
@@ -76,7 +75,7 @@ fn three_servers_lose_one_after_another_was_offline_under_writes() {
         .filter_map(|line| line.strip_prefix("      --")?.split(' ').next());
     let others = "cluster credential bootstrap-secret-file json no-fast-pool allow-less-protection";
     for flag in flags.filter(|flag| !others.contains(flag)) {
-        assert!(shown.contains(&format!(" {flag} ")), "`pool show` lacks {flag}");
+        weft_message::assert_says!(shown, format!(" {flag} "));
     }
     expect(&agents, "volume list", 0, " wide ");
     let subnqn = attach(&agents);
@@ -140,7 +139,8 @@ fn recovery_does_not_take_the_stale_one_of_two_servers_for_current() {
     std::fs::remove_dir_all(&agents.list[0].config.data_dir).unwrap();
     agents.start(0).unwrap();
     agents.list.truncate(1);
-    eventually(&agents, "recover --yes", 4, "older contents");
+    wait_for_new_agents(&agents);
+    expect(&agents, "recover --yes", 4, "older contents");
 }
 
 #[test]
@@ -168,7 +168,8 @@ fn recovery_returns_what_one_server_wrote_alone_although_it_has_lost_a_drive() {
     for index in 0..3 {
         agents.start(index).unwrap();
     }
-    eventually(&agents, "recover --dry-run", 0, "3 drives found on n1, n2, n3");
+    wait_for_new_agents(&agents);
+    expect(&agents, "recover --dry-run", 0, "3 drives found on n1, n2, n3");
     expect(&agents, "recover --yes", 0, "complete");
     append(&agents, &subnqn, 48..56);
 }
@@ -199,7 +200,8 @@ fn recovery_learns_of_a_lower_parity_from_every_label() {
     }
     agents.list.truncate(3);
     (0..3).for_each(|index| agents.start(index).unwrap());
-    eventually(&agents, "recover --yes", 4, "--accept-loss");
+    wait_for_new_agents(&agents);
+    expect(&agents, "recover --yes", 4, "--accept-loss");
 }
 
 #[test]
@@ -215,7 +217,8 @@ fn recovery_does_not_drop_a_volume_that_only_the_missing_server_knows() {
     std::fs::remove_dir_all(&agents.list[0].config.data_dir).unwrap();
     agents.start(0).unwrap();
     agents.list.truncate(1);
-    eventually(&agents, "recover --yes", 4, "may hold volumes");
+    wait_for_new_agents(&agents);
+    expect(&agents, "recover --yes", 4, "may hold volumes");
 }
 
 #[test]
@@ -236,14 +239,18 @@ fn recovery_does_not_count_missing_drives_that_hold_no_data() {
     }
     let left_out = agents.list.pop().unwrap();
     (0..3).for_each(|index| agents.start(index).unwrap());
-    eventually(&agents, "recover --dry-run", 0, "3 drives found on n1, n2, n3");
+    wait_for_new_agents(&agents);
+    expect(&agents, "recover --dry-run", 0, "3 drives found on n1, n2, n3");
     expect(&agents, "recover --yes", 0, "complete");
     append(&agents, &subnqn, 8..16);
 
     let join = format!("join --agent {}", left_out.config.control_listen);
     agents.list.push(left_out);
     agents.start(3).unwrap();
-    eventually(&agents, &join, 0, "its devices were added as empty drives");
+    weft_message::assert_says!(
+        eventually(&agents, &join, 0, ""),
+        "its devices were added as empty drives"
+    );
 }
 
 #[test]

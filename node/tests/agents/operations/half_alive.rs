@@ -29,11 +29,9 @@ fn a_pause_within_the_node_timeout_is_no_failure_and_three_crashes_are_flapping(
             .wait_until("the agent is back", |agents| serves(agents, &name))
             .unwrap();
     }
-    eventually(
-        &agents,
-        "health",
-        1,
-        &format!("get no volumes for a while: {name}"),
+    weft_message::assert_says!(
+        eventually(&agents, "health", 1, "node_flapping"),
+        format!("get no volumes for a while: {name}")
     );
     for volume in ["a", "b", "c"] {
         volume_with(&agents, volume, "8MiB", "2+1");

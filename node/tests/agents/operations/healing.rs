@@ -25,7 +25,7 @@ fn nodes_are_drained_and_lost_and_the_volume_is_reencoded() {
         0,
         "is encoded as 2+1",
     );
-    assert!(changed.contains("survive 1 failure instead of 2"), "{changed}");
+    weft_message::assert_says!(changed, "survive 1 failure instead of 2");
     assert_eq!(
         json(&agents, "volume show v")["info"]["ec"]
             .as_str()
@@ -165,9 +165,15 @@ fn lose_the_leader_for_good(agents: &mut Agents) {
         "maintenance",
     );
     agents.kill(absent).unwrap();
-    eventually(agents, "rebuild status", 0, "is in maintenance");
+    eventually(
+        agents,
+        "--json rebuild status",
+        0,
+        &format!("\"{}-drive1\"", name(agents, absent)),
+    );
+    expect(agents, "rebuild status", 0, "is in maintenance");
     let mut watch = Follower::start(agents, "--json rebuild watch");
-    watch.line_with("is in maintenance");
+    weft_message::assert_says!(watch.line_with("\"waiting\":\""), "is in maintenance");
 
     let leader = agents.leader().unwrap();
     let lost = name(agents, leader);

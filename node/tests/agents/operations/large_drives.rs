@@ -1,7 +1,7 @@
 //! Drives that would take hours to read.
 
-use super::{eventually, expect, verify_data, write_data};
-use crate::common::{cluster, folder, volume_with};
+use super::{expect, verify_data, write_data};
+use crate::common::{cluster, folder, volume_with, wait_for_new_agents};
 
 #[test]
 #[ignore = ".ci/full slow"]
@@ -20,7 +20,8 @@ fn a_recovery_does_not_read_empty_terabytes() {
     for index in 0..3 {
         agents.start(index).unwrap();
     }
-    eventually(&agents, "recover --dry-run", 0, "complete");
+    wait_for_new_agents(&agents);
+    expect(&agents, "recover --dry-run", 0, "complete");
     expect(&agents, "recover --yes", 0, "is recovered");
     verify_data(&agents, &subnqn);
 }

@@ -117,11 +117,9 @@ fn a_leader_whose_system_disk_hangs_resigns_and_no_other_voter_may_stop() {
         1,
         &format!("{name} (it"),
     );
-    eventually(
-        &agents,
-        "health",
-        1,
-        &format!("{name} ({} on /dev/loop", disks[sick].0.display()),
+    weft_message::assert_says!(
+        eventually(&agents, "health", 1, "system_disk_stalled"),
+        format!("{name} ({} on /dev/loop", disks[sick].0.display())
     );
     agents
         .wait_until("another voter leads", |agents| {

@@ -6,7 +6,9 @@ use serde_json::json as value;
 use weft_node::local_cluster::Agents;
 
 use super::{eventually, expect, json, verify_data, write_data};
-use crate::common::{cluster, connect, expect_chunk, folder, metric, on_host, volume_with, write_chunk};
+use crate::common::{
+    cluster, connect, expect_chunk, expect_error, folder, metric, on_host, volume_with, write_chunk,
+};
 
 /// Waits until health has no finding but the shutdown, which waits for these nodes.
 fn expect_awaited(agents: &Agents, nodes: &[&str]) {
@@ -31,7 +33,7 @@ fn servers_stop_and_start_in_any_order_without_a_rebuild_or_a_warning() {
     expect(&agents, "cluster shutdown --grace 2h", 1, "use 0s to 1h");
     expect(&agents, "cluster shutdown", 0, "may stop now");
     expect(&agents, "cluster shutdown --grace 0s", 0, "may stop now");
-    expect(&agents, "snapshot create v s", 4, "the cluster is shut down");
+    expect_error(&agents, "snapshot create v s", 4, &["shut_down"]);
     expect(&agents, "volume list", 0, "closed");
     expect(&agents, "dedup estimate default", 4, "the cluster is shut down");
     expect(&agents, "cluster set --rebuild-delay 1s", 0, "");
@@ -87,10 +89,8 @@ fn a_connected_host_waits_through_a_shutdown_that_is_called_off() {
             .unwrap()
             .unwrap();
         let warnings = String::from_utf8_lossy(&output.stderr);
-        assert!(
-            output.status.success() && warnings.contains("hosts are still connected to v;"),
-            "{output:?}"
-        );
+        assert!(output.status.success(), "{output:?}");
+        weft_message::assert_says!(warnings, "hosts are still connected to v;");
         let mut written = Box::pin(write_chunk(&device, 1, 1));
         assert!(
             tokio::time::timeout(Duration::from_secs(1), &mut written)

@@ -3,7 +3,8 @@
 use serde_json::json;
 
 use super::{Follower, eventually, expect, json, verify_data, write_data};
-use crate::common::{cluster, folder, volume_with};
+use crate::common::{cluster, expect_error, folder, volume_with};
+use weft_message::assert_says;
 use weft_node::local_cluster::Agents;
 
 #[test]
@@ -31,14 +32,19 @@ fn a_cluster_of_three_is_set_up_restarted_and_lost_with_truthful_output() {
     for line in ["drive drain n2-drive1", "node drain n2"] {
         expect(&agents, line, 4, "volume v needs 3 failure domains for 2+1");
     }
-    expect(
+    expect_error(
         &agents,
         "drive remove n2-drive1",
         4,
-        "weft drive drain n2-drive1 --wait",
+        &["weft drive drain n2-drive1 --wait"],
     );
-    expect(&agents, "drive remove n2-drive1 --erase", 4, "holds");
-    expect(&agents, "volume set v --ec 4+2", 4, "needs 6 servers");
+    expect_error(&agents, "drive remove n2-drive1 --erase", 4, &["in_use"]);
+    expect_error(
+        &agents,
+        "volume set v --ec 4+2",
+        4,
+        &["too_few_domains", "needed=6"],
+    );
     expect(&agents, "pool delete default", 4, "still has 1 volume");
     for line in [
         "drive out x",
@@ -47,7 +53,7 @@ fn a_cluster_of_three_is_set_up_restarted_and_lost_with_truthful_output() {
         "node ok-to-stop n1 x",
         "scrub start v x",
     ] {
-        expect(&agents, line, 3, "`x` not found");
+        expect_error(&agents, line, 3, &["not_found", "name=x"]);
     }
 
     planned_restart(&mut agents);
@@ -74,7 +80,7 @@ fn pools_and_erasure_codes(agents: &Agents) {
     );
     expect(agents, "pool create other", 0, "created");
     expect(agents, "pool delete other", 0, "deleted");
-    expect(agents, "pool delete other", 3, "not found");
+    expect_error(agents, "pool delete other", 3, &["not_found"]);
 
     expect(
         agents,
@@ -146,7 +152,7 @@ fn planned_restart(agents: &mut Agents) {
     eventually(agents, "health", 0, "health   ok");
     eventually(agents, "node ok-to-stop n3", 0, "ok to stop n3");
     let refused = expect(agents, "node ok-to-stop n2 n3", 1, "volume v would be unreadable");
-    assert!(refused.contains("needs 2 of its 3 voters"), "{refused}");
+    assert_says!(refused, "needs 2 of its 3 voters");
     expect(agents, "node maintenance start n3 --for 8d", 1, "use 1s to 7d");
     expect(agents, "node maintenance start n3", 0, "in maintenance for 1h");
 
@@ -162,10 +168,7 @@ fn planned_restart(agents: &mut Agents) {
         (&json!("critical"), &json!(0))
     );
     let status = expect(agents, "status", 0, "1 critical");
-    assert!(
-        status.starts_with("health   warning") && !status.contains("--ec"),
-        "{status}"
-    );
+    assert_says!(status, "^health   warning", "!--ec");
     expect(agents, "node remove n2", 4, "needs 2 of its 3 voters");
 
     expect(
@@ -178,10 +181,8 @@ fn planned_restart(agents: &mut Agents) {
     watch.line_with("no rebuild starts while n3 is in maintenance");
     watch.interrupt();
     let (code, errors) = watch.finish();
-    assert!(
-        code == Some(130) && errors.contains("continues"),
-        "{code:?}: {errors}"
-    );
+    assert_eq!(code, Some(130), "{code:?}: {errors}");
+    assert_says!(errors, "continues");
 
     agents.start(2).unwrap();
     expect(agents, "rebuild watch --timeout 2m", 0, "nothing is left");

@@ -32,7 +32,7 @@ fn of_callers_that_reserve_at_once_only_one_may_stop_its_node() {
     let next = &names[(winner + 1) % 3];
     let refusal = agents.weft(&["node", "ok-to-stop", next]).unwrap().stdout;
     let expected = format!("the stop of {} is reserved", names[winner]);
-    assert!(String::from_utf8(refusal).unwrap().contains(&expected));
+    weft_message::assert_says!(String::from_utf8(refusal).unwrap(), expected);
     assert!(!is_ok(&agents, &[&names[winner], "--reserve"]));
 
     agents.kill(winner).unwrap();

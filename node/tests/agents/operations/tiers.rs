@@ -181,7 +181,10 @@ fn health_tells_why_a_drive_keeps_its_class() {
     )
     .unwrap();
     agents.start(1).unwrap();
-    eventually(&agents, "health", 1, "pool default takes no drives of class hdd");
+    weft_message::assert_says!(
+        eventually(&agents, "health", 1, "drive_class_refused"),
+        "pool default takes no drives of class hdd"
+    );
 }
 
 #[test]

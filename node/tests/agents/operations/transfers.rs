@@ -10,7 +10,7 @@ use weft_node::config::{ApiConfig, RepositoryConfig};
 
 use super::{eventually, expect, json, words};
 use crate::advice::Advice;
-use crate::common::{HOSTNQN, agents, attach, cluster, folder};
+use crate::common::{HOSTNQN, agents, attach, cluster, expect_error, folder};
 use crate::recovery::{expect as expect_data, write};
 
 #[test]
@@ -46,11 +46,11 @@ fn an_export_is_of_one_moment_and_fails_without_its_hold() {
     );
     assert_eq!(of_snapshot.wait_with_output().unwrap().status.code(), Some(4));
     expect(&agents, "snapshot hold v@s", 0, "keep");
-    expect(
+    expect_error(
         &agents,
         "volume delete v --force",
         4,
-        "weft snapshot release v@s keep",
+        &["weft snapshot release v@s keep"],
     );
     expect(&agents, "snapshot release v@s", 0, "");
     expect(&agents, "volume delete v --force", 0, "held");
@@ -199,12 +199,18 @@ fn scheduled_backups_of_a_secure_cluster_survive_their_runner_and_report_a_missi
         0,
         "",
     );
-    eventually(&agents, &backup("prune v --keep 0"), 0, "deleted v@by-hand");
+    weft_message::assert_says!(
+        eventually(&agents, &backup("prune v --keep 0"), 0, "v@by-hand"),
+        "deleted v@by-hand"
+    );
     eventually(&agents, &backup("verify v"), 0, "is intact");
 
     let aside = directory.path().join("aside");
     fs::rename(&location, &aside).unwrap();
-    eventually(&agents, "health", 1, "does not have the earlier backups");
+    weft_message::assert_says!(
+        eventually(&agents, "health", 1, "repository_failing"),
+        "does not have the earlier backups"
+    );
     assert!(!location.exists());
     expect(
         &agents,

@@ -59,10 +59,7 @@ fn a_detach_and_the_next_attach_wait_for_a_paused_owner() {
                 .await
                 .unwrap_err(),
         ] {
-            assert!(
-                error.message().contains("the owner n4 has not confirmed"),
-                "{error}"
-            );
+            weft_message::assert_says!(error.message(), "the owner n4 has not confirmed");
         }
         agents.resume(3).unwrap();
         expect(&agents, "volume attach v --host nqn.new", 0, "");

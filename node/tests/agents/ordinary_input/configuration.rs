@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
+use weft_message::assert_says;
+
 use crate::common::{HOSTNQN, binary, folder, on_host, path_options};
 use crate::external_drives::{ExternalTarget, SUBNQN};
 
@@ -124,10 +126,7 @@ fn an_agent_serves_under_advertised_names_and_finds_its_data() {
     let mut agent = Agent::start(root, "etc/agent.toml");
     assert!(!agent.0.wait().unwrap().success());
     let log = fs::read_to_string(root.join("agent.log")).unwrap();
-    assert!(
-        log.contains(&format!("{}/~/weft holds data", root.display())),
-        "{log}"
-    );
+    assert_says!(log, format!("{}/~/weft holds data", root.display()));
     assert!(!root.join("home").exists());
 }
 
@@ -144,11 +143,9 @@ fn a_check_tells_an_invalid_file_from_an_unprepared_machine() {
     };
     let (is_valid, result) = check("[[drive]]\npath = 'absent.img'\n[[drive]]\npath = 'a.toml'");
     let warnings = result["warnings"].to_string();
-    assert!(
-        is_valid && warnings.contains("absent.img: No such file"),
-        "{result}"
-    );
-    assert!(warnings.contains("needs at least 66 MiB"), "{result}");
+    assert!(is_valid, "{result}");
+    assert_says!(warnings, "absent.img: No such file");
+    assert_says!(warnings, "needs at least 66 MiB");
     fs::write(folder.path().join("wrong"), "hidden").unwrap();
     let (is_valid, result) = check(
         "metrics_security = 'TLS'\n[fabric]\ntransport = 'Quic'\n[guests]\nsocket_directories = ['absent']\n\
@@ -183,9 +180,7 @@ fn a_check_tells_an_invalid_file_from_an_unprepared_machine() {
         ("rakc = 'r'", "did you mean `rack`"),
     ] {
         let (is_valid, result) = check(lines);
-        assert!(
-            !is_valid && result["error"].as_str().unwrap().contains(hint),
-            "{result}"
-        );
+        assert!(!is_valid, "{result}");
+        assert_says!(result["error"].as_str().unwrap(), hint);
     }
 }

@@ -19,11 +19,8 @@ fn start(agents: &Agents, line: &str) -> Child {
 fn expect_overtaken(waiting: Child, text: &str) {
     let output = waiting.wait_with_output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        output.status.code() == Some(4) && said.contains(text),
-        "{}: {said}",
-        output.status
-    );
+    assert_eq!(output.status.code(), Some(4), "{}: {said}", output.status);
+    weft_message::assert_says!(said, text);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Servers that return after `weft recover --accept-loss`.
 
+use weft_message::assert_says;
+
 use super::*;
 use crate::common::{agents, expect_refusal, online, run};
 
@@ -24,13 +26,8 @@ fn returned_servers_are_not_emptied_and_a_second_recovery_brings_the_volume_back
     let (_, report) = recover_from(&mut agents, &[0, 1]);
     assert_ne!(report["volumes"][0]["result"], "complete");
     let (code, refusal) = recover(&agents, &["--yes"]);
-    assert!(
-        code == 4
-            && refusal
-                .to_string()
-                .contains("no drive that an earlier recovery lacked"),
-        "{refusal}"
-    );
+    assert_eq!(code, 4, "{refusal}");
+    assert_says!(refusal, "no drive that an earlier recovery lacked");
 
     // The record of the missing drives outlasts a restart.
     (0..2).for_each(|node| agents.kill(node).unwrap());
@@ -40,10 +37,7 @@ fn returned_servers_are_not_emptied_and_a_second_recovery_brings_the_volume_back
         .unwrap();
     let join = format!("join --agent {}", agents.control_addresses()[2]);
     let health = String::from_utf8(agents.weft(&["health"]).unwrap().stdout).unwrap();
-    assert!(
-        health.contains("run `weft recover` again") && !health.contains("reconnect"),
-        "{health}"
-    );
+    assert_says!(health, "run `weft recover` again", "!reconnect");
     expect_refusal(&agents, &join, 4, "run `weft recover` again");
     let (code, report) = recover(&agents, &["--yes"]);
     assert_eq!(
@@ -81,10 +75,7 @@ fn a_volume_that_was_served_without_a_returned_server_is_rewound_only_on_request
     start(&mut agents, 1);
     let (code, report) = recover(&agents, &["--yes"]);
     assert_eq!((code, &report["recovered"]), (4, &json!(false)), "{report}");
-    assert!(
-        report["volumes"][0]["notes"].to_string().contains("--rewind v"),
-        "{report}"
-    );
+    assert_says!(report["volumes"][0]["notes"], "--rewind v");
     expect(&agents, &subnqn, 0..8, 2);
     assert_eq!(
         recover(&agents, &["--yes", "--accept-loss", "--rewind", "w"]).0,
@@ -108,12 +99,7 @@ fn a_volume_that_was_served_without_a_returned_server_is_rewound_only_on_request
     run(&agents, "snapshot create v last");
     let (code, report) = recover(&agents, &["--yes", "--accept-loss", "--rewind", "v"]);
     assert_eq!((code, &report["recovered"]), (0, &json!(true)), "{report}");
-    assert!(
-        report
-            .to_string()
-            .contains("deletes its snapshots held, later, detached, read, last"),
-        "{report}"
-    );
+    assert_says!(report, "deletes its snapshots held, later, detached, read, last");
     let map = crate::common::cluster_map(&agents).unwrap();
     let volume = map.volume_named("v").unwrap();
     assert_eq!(volume.services.last_snapshot, 5);

@@ -126,10 +126,7 @@ fn a_lost_volume_returns_as_doubtful_once_its_space_may_have_been_reused() {
     let reused = outage.plan(&[], |survey| survey.drives[0].chunks.push(later_chunk()));
     let finding = &reused.findings[0];
     assert_eq!((finding.id, finding.verdict), (VOLUME, Verdict::Doubtful));
-    assert!(
-        finding.notes.concat().contains("written to free space"),
-        "{finding:?}"
-    );
+    weft_message::assert_says!(finding.notes.concat(), "written to free space");
     outage.scene.restore(unused);
     outage.expect_every_write();
 }
@@ -154,10 +151,7 @@ fn a_doubtful_volume_that_was_served_keeps_its_contents_and_stays_doubtful() {
     let whole = outage.plan(&[], |_| ());
     let finding = &whole.findings[0];
     assert_eq!(finding.verdict, Verdict::Doubtful);
-    assert!(
-        finding.notes.concat().contains("`--rewind volume`"),
-        "{finding:?}"
-    );
+    weft_message::assert_says!(finding.notes.concat(), "`--rewind volume`");
     scene.restore(whole);
     outage.expect_every_write();
 }

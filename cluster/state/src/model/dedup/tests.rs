@@ -1,5 +1,6 @@
 //! The commands of de-duplication. Every invariant is checked after each.
 
+use weft_message::assert_says;
 use weft_proto::id::{Epoch, PoolId, SnapshotId, VolumeId};
 use weft_proto::space::SpaceUsage;
 
@@ -188,17 +189,14 @@ fn users_cannot_change_the_store() {
         .into(),
     ] {
         let refusal = cluster.refuse(command.clone()).to_string();
-        assert!(refusal.contains("only Weft changes it"), "{command:?}: {refusal}");
+        assert_says!(refusal, "only Weft changes it");
     }
     let weaker = weft_proto::band::Geometry { k: 2, m: 0 };
     let refusal = cluster.refuse(Command::SetGeometry {
         volume,
         geometry: weaker,
     });
-    assert!(
-        refusal.to_string().contains("which survives more failures"),
-        "{refusal}"
-    );
+    assert_says!(refusal, "which survives more failures");
 }
 
 #[test]
@@ -220,10 +218,7 @@ fn it_stays_on_unless_the_copies_fit() {
     };
     share(&mut cluster, 2 << 30);
     let refusal = cluster.refuse(off()).to_string();
-    assert!(
-        refusal.contains("share 2 GiB") && refusal.contains("no room"),
-        "{refusal}"
-    );
+    assert_says!(refusal, "share 2 GiB", "no room");
     share(&mut cluster, 100 << 20);
     assert_eq!(cluster.accept(off()), Reply::Applied);
 }
@@ -291,10 +286,7 @@ fn a_store_keeps_its_parity_for_a_volume_that_is_leaving() {
         volume: store,
         geometry: weft_proto::band::Geometry { k: 2, m: 0 },
     });
-    assert!(
-        refusal.to_string().contains("which survives more failures"),
-        "{refusal}"
-    );
+    assert_says!(refusal, "which survives more failures");
 }
 
 #[test]

@@ -21,16 +21,11 @@ impl Checked {
     #[track_caller]
     fn needs_consent(&mut self, command: Command, text: &str) {
         let refusal = self.refuse(command.clone()).to_string();
-        assert!(
-            refusal.contains(text) && refusal.contains("--allow-less-protection"),
-            "{refusal}"
-        );
+        weft_message::assert_says!(refusal, text, "--allow-less-protection");
         let foreseen = self.state.map.lowered_by([&command]);
-        assert!(
-            foreseen
-                .iter()
-                .any(|lowering| lowering.to_string().contains(text)),
-            "{foreseen:?}"
+        weft_message::assert_says!(
+            Vec::from_iter(foreseen.iter().map(ToString::to_string)).join("\n"),
+            text
         );
         assert_eq!(self.accept(command.with_consent(&self.state.map)), Reply::Applied);
     }
@@ -155,7 +150,7 @@ fn a_move_needs_consent_to_the_backups_of_a_later_role() {
     volume.services.replication = Some(Box::new(record));
     assert_eq!(volume.kind(), Kind::Replica);
     let lowered = map.lowered_by([&moved(replica, pool)]);
-    assert_eq!(lowered[0].change, "would get no more backups in repository nas");
+    weft_message::assert_says!(lowered[0].change, "^would get no more backups in repository nas$");
 }
 
 #[test]

@@ -132,10 +132,8 @@ fn a_clone_with_more_parity_than_its_base_is_flattened() {
     let (mut cluster, _, clone) = weak_base(Level::MAX);
     assert_eq!(cluster.verdict(clone).achieved, strength(0));
     let (severity, message) = cluster.finding(Code::ProtectionGap).unwrap();
-    assert!(
-        severity == Severity::Warning && message.contains("the base base"),
-        "{message}"
-    );
+    assert_eq!(severity, Severity::Warning, "{message}");
+    weft_message::assert_says!(message, "the base base");
     assert!(
         cluster.state.due_remedies(&Reports::new()).is_empty(),
         "the size is unknown"
@@ -359,8 +357,5 @@ fn a_volume_operator_learns_of_a_gap_without_the_hidden_name() {
     assert_eq!(Vec::from_iter(health.protection.keys()), [&clone]);
     assert!(!health.protection[&clone].lacks_source);
     let text = format!("{:?}", health.checks);
-    assert!(
-        text.contains("protection_gap") && !text.contains("golden"),
-        "{text}"
-    );
+    weft_message::assert_says!(text, "protection_gap", "!golden");
 }

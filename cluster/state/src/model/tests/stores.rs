@@ -242,5 +242,5 @@ fn damage_in_a_store_reaches_the_clones_of_its_members() {
     });
     assert!(cluster.verdict(clone).is_damaged);
     let (_, message) = cluster.finding(Code::DataDamaged).unwrap();
-    assert!(message.contains("clone (may share damaged blocks"), "{message}");
+    weft_message::assert_says!(message, "clone (may share damaged blocks");
 }

@@ -118,12 +118,7 @@ fn the_holder_of_exposed_bands_goes_on_and_the_other_server_loses_its_volumes() 
 fn a_witness_gets_neither_drives_nor_volumes() {
     let mut cluster = serving(&[2, 2, 0], geometry(1, 1), DomainLevel::Node, 1);
     let witness = NodeId(3);
-    assert!(
-        cluster
-            .refuse(set_witness(2, true))
-            .to_string()
-            .contains("has drive drive-3")
-    );
+    weft_message::assert_says!(cluster.refuse(set_witness(2, true)), "has drive drive-3");
     cluster.accept(set_witness(3, true));
     assert_eq!(plan_moves(&cluster.state.map, NodeId(1), &[witness].into()), []);
     let commands = [
@@ -138,12 +133,7 @@ fn a_witness_gets_neither_drives_nor_volumes() {
         },
     ];
     for command in commands.clone() {
-        assert!(
-            cluster
-                .refuse(command)
-                .to_string()
-                .contains("weft node witness node-3 --cancel")
-        );
+        weft_message::assert_says!(cluster.refuse(command), "weft node witness node-3 --cancel");
     }
     cluster.accept(set_witness(3, false));
     for command in commands {

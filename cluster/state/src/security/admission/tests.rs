@@ -1,3 +1,4 @@
+use weft_message::assert_says;
 use weft_placement::{DomainLevel, DriveClass};
 use weft_proto::id::{PoolId, VolumeId};
 use weft_proto::nqn::Nqn;
@@ -55,27 +56,26 @@ fn an_operator_attaches_and_creates_up_to_its_limits() {
     map.volumes.get_mut(&volume).unwrap().allowed_hosts = (1..HOSTS_PER_VOLUME_MAX).map(host).collect();
     assert_eq!(refusal(&map, allow(0)), None);
     let two = Command::Batch(vec![allow(0), allow(HOSTS_PER_VOLUME_MAX)]);
-    assert!(refusal(&map, two).unwrap().contains("at most 1024 hosts"));
+    assert_says!(refusal(&map, two).unwrap(), "at most 1024 hosts");
     let mut crowded = new_volume("crowded");
     crowded.allowed_hosts = (0..=HOSTS_PER_VOLUME_MAX).map(host).collect();
-    assert!(
-        refusal(&map, Command::CreateVolume(crowded))
-            .unwrap()
-            .contains("at most 1024 hosts")
+    assert_says!(
+        refusal(&map, Command::CreateVolume(crowded)).unwrap(),
+        "at most 1024 hosts"
     );
 
     let mut copy = map.volumes[&volume].clone();
     for id in 2..=3 * VOLUMES_PER_NODE_MAX as u64 {
         if id == 14 {
             copy.allowed_hosts.clear();
-            assert!(refusal(&map, allow(0)).unwrap().contains("can have 12288 there"));
+            assert_says!(refusal(&map, allow(0)).unwrap(), "can have 12288 there");
             assert_eq!(refusal(&map, allow(1)), None, "a repetition");
             assert_eq!(refusal(&map, Command::CreateVolume(new_volume("new"))), None);
         }
         map.volumes.insert(VolumeId(id), copy.clone());
     }
     let full = refusal(&map, Command::CreateVolume(new_volume("new"))).unwrap();
-    assert!(full.contains("has 3072 volumes"), "{full}");
+    assert_says!(full, "has 3072 volumes");
     assert_eq!(
         refusal(&map, Command::CreateVolume(new_volume("v"))),
         None,
@@ -106,10 +106,7 @@ fn an_operator_stays_within_the_limits_that_an_administrator_has_set() {
         replace(Qos::default()),
     ] {
         let refusal = cluster.propose_as(&operator(1), lifting).unwrap_err();
-        assert!(
-            refusal.to_string().contains("limited volume v to 500 IOPS"),
-            "{refusal}"
-        );
+        assert_says!(refusal, "limited volume v to 500 IOPS");
     }
     cluster
         .propose_as(&operator(1), change(Some(200), Some(300)))
@@ -180,7 +177,7 @@ fn an_operator_learns_no_names_and_no_secrets_of_other_pools() {
         cluster.state.map.clone().as_seen_by(&operator(1)),
         refusal.unwrap_err()
     );
-    assert!(seen.contains("a clone in another pool"), "{seen}");
+    assert_says!(seen, "a clone in another pool");
     assert!(
         ["hidden", "private", "host7"]
             .iter()
@@ -230,7 +227,7 @@ fn only_an_administrator_releases_an_administrators_hold() {
     );
     cluster.propose_as(&operator(1), remove("own")).unwrap();
     let refusal = cluster.propose_as(&operator(1), remove("audit")).unwrap_err();
-    assert!(refusal.to_string().contains("ask an administrator"), "{refusal}");
+    assert_says!(refusal, "ask an administrator");
     cluster
         .propose_as(&operator(1), Command::Batch(vec![remove("audit").into()]))
         .unwrap();
@@ -244,7 +241,7 @@ fn only_an_administrator_cuts_the_trash_period_short() {
     let (mut cluster, volume) = cluster();
     let refusal = |cluster: &mut Checked, command: Command| {
         let refused = cluster.propose_as(&operator(1), command).unwrap_err();
-        assert!(refused.to_string().contains("only an administrator"), "{refused}");
+        assert_says!(refused, "only an administrator");
     };
     let period = ServiceCommand::SetTrashPeriod {
         pool: PoolId(1),

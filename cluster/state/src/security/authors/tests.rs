@@ -1,3 +1,4 @@
+use weft_message::assert_says;
 use weft_proto::id::{NodeId, PoolId, SnapshotId, VolumeId};
 
 use crate::command::security::Role;
@@ -65,7 +66,7 @@ impl Checked {
     #[track_caller]
     fn refuse_operator(&mut self, command: impl Into<Command>, text: &str) {
         let refusal = self.propose_as(&operator(), command).unwrap_err().to_string();
-        assert!(refusal.contains(text), "{refusal}");
+        assert_says!(refusal, text);
     }
 
     fn hourly_keep(&self) -> u32 {
@@ -242,10 +243,7 @@ fn an_operators_snapshots_and_schedules_stop_at_the_roles_share() {
         propose(&mut state, &operator(), number).unwrap();
     }
     let refusal = propose(&mut state, &operator(), 897).unwrap_err();
-    assert!(
-        refusal.starts_with("volume v can have 1024 snapshots"),
-        "{refusal}"
-    );
+    assert_says!(refusal, "^volume v can have 1024 snapshots");
     assert_eq!(propose(&mut state, &operator(), 896), Ok(Reply::Unchanged));
     propose(&mut state, &ADMINISTRATOR, 897).unwrap();
     let mut map = state.map;
@@ -257,6 +255,6 @@ fn an_operators_snapshots_and_schedules_stop_at_the_roles_share() {
     let mut empty = full;
     empty.services.snapshots.clear();
     let refusal = map.check_snapshot_share(&empty, 1).unwrap_err().to_string();
-    assert!(refusal.starts_with("the cluster can have 16384"), "{refusal}");
+    assert_says!(refusal, "^the cluster can have 16384");
     assert!(map.has_room_for_schedule(&empty, HOUR));
 }

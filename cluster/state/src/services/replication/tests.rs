@@ -6,6 +6,7 @@ mod worst_day;
 
 use std::collections::BTreeSet;
 
+use weft_message::assert_says;
 use weft_proto::id::{NodeId, VolumeId};
 
 use super::pairing::Step;
@@ -93,22 +94,15 @@ fn a_planned_failover_and_its_failback_lose_nothing() {
     for (from, to) in [(A, B), (B, A), (A, B)] {
         sites.write(from, 1, 2);
         let written = sites.sites[from].contents();
-        assert!(
-            sites
-                .promote(to)
-                .unwrap_err()
-                .contains("the other site is not demoted")
-        );
+        assert_says!(sites.promote(to).unwrap_err(), "the other site is not demoted");
         sites.demote(from);
         assert!(sites.promote(to).is_err(), "no root has recorded the demotion");
         sites.settle();
         sites.cycle(to);
         assert!(sites.sites[to].group().has_final_point());
-        assert!(
-            sites
-                .promote(from)
-                .unwrap_err()
-                .contains("the other site may be the primary")
+        assert_says!(
+            sites.promote(from).unwrap_err(),
+            "the other site may be the primary"
         );
         sites.promote(to).unwrap();
         sites.settle();
@@ -134,7 +128,7 @@ fn a_forced_promotion_drops_a_half_copied_point_and_the_failback_keeps_the_diver
     sites.force(B);
     sites.settle();
     assert_eq!(sites.sites[B].contents(), complete);
-    assert!(failure(sites.next_step(B)).contains("both sites have a primary"));
+    assert_says!(failure(sites.next_step(B)), "both sites have a primary");
 
     sites.write(B, 0, 2);
     let diverged = sites.sites[A].contents();
@@ -164,7 +158,7 @@ fn neither_of_two_demoted_sites_with_different_data_follows_by_itself() {
     sites.demote(A);
     sites.settle();
     for site in [A, B] {
-        assert!(failure(sites.next_step(site)).contains("neither site has a primary"));
+        assert_says!(failure(sites.next_step(site)), "neither site has a primary");
         assert!(sites.promote(site).is_err());
     }
 }
@@ -197,11 +191,9 @@ fn a_volume_whose_replication_was_ended_is_not_paired_again() {
     );
     let peer = site.map().as_site().unwrap();
     let site = &sites.sites[B];
-    assert!(
-        site.group()
-            .pair_with(site.map(), &peer)
-            .unwrap_err()
-            .contains("ended its replication")
+    assert_says!(
+        site.group().pair_with(site.map(), &peer).unwrap_err(),
+        "ended its replication"
     );
 }
 
@@ -351,7 +343,7 @@ fn a_second_site_sees_only_its_volumes_without_hosts_keys_and_other_snapshots() 
     let refusal = sites.sites[B]
         .map()
         .check_source(&seen.as_site().unwrap(), &seen.volumes[&volume]);
-    assert!(refusal.unwrap_err().contains("only between secure clusters"));
+    assert_says!(refusal.unwrap_err(), "only between secure clusters");
 }
 
 #[test]
@@ -387,7 +379,7 @@ fn deleting_never_propagates_and_an_ended_replica_has_its_last_complete_point() 
     let peer = sites.sites[A].map().as_site().unwrap();
     let site = &mut sites.sites[B];
     let error = site.group().pair_with(site.map(), &peer).unwrap_err();
-    assert!(error.contains("weft replication delete g --volume v0"), "{error}");
+    assert_says!(error, "weft replication delete g --volume v0");
     site.cluster.accept(
         C::Remove {
             group: "g".into(),
@@ -438,7 +430,7 @@ fn health_reports_a_missed_point_at_the_replica_and_an_old_point_at_the_primary(
     }
     let health = assess(&site.cluster.state, &reports, &Default::default(), now + 86_400);
     let finding = health.checks.iter().find(|check| check.code == old).unwrap();
-    assert!(format!("{finding:?}").contains("keeps at least 6"), "{finding:?}");
+    assert_says!(format!("{finding:?}"), "keeps at least 6");
     site.cluster.accept(
         C::Remove {
             group: "g".into(),
@@ -495,10 +487,7 @@ fn a_site_with_lost_blocks_says_so_and_follows_by_a_full_copy() {
     assert_eq!(sites.sites[B].group().damage(sites.sites[B].map()), None);
     lose_blocks(&mut sites.sites[B], 4096);
     let damage = sites.sites[B].group().damage(sites.sites[B].map()).unwrap();
-    assert!(
-        damage.contains("replica v0") && damage.contains("sync g --full"),
-        "{damage}"
-    );
+    assert_says!(damage, "replica v0", "sync g --full");
     assert_eq!(sites.cycle(B), BLOCKS);
     // The owner reports the repair after the cycle's end, at which the damaged point was retired at the source.
     lose_blocks(&mut sites.sites[B], 0);
@@ -542,10 +531,7 @@ fn a_replica_has_the_damage_of_the_store_that_it_shares() {
     let store = &mut volumes.get_mut(&site.ids[1]).unwrap().services;
     store.mark_snapshots(Some(&[snapshot].into()));
     let damage = site.group().damage(site.map()).unwrap();
-    assert!(
-        damage.starts_with("replica v0 may have lost data in v1"),
-        "{damage}"
-    );
+    assert_says!(damage, "^replica v0 may have lost data in v1");
 }
 
 #[test]
@@ -616,7 +602,7 @@ fn a_site_learns_that_the_other_has_taken_over_without_asking() {
     assert!(delayed.is_open_to_second_site(&sites.sites[A].ids.iter().copied().collect()));
     assert!(!delayed.is_open_to_second_site(&BTreeSet::new()));
     sites.sites[A].cluster.accept(delayed.clone());
-    assert!(problem(&sites).unwrap().starts_with("both sites have a primary"));
+    assert_says!(problem(&sites).unwrap(), "^both sites have a primary");
     assert_eq!(notice(&sites), None);
 
     for site in [A, B] {

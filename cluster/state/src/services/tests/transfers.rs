@@ -227,12 +227,7 @@ fn a_repository_moves_to_the_next_node_that_has_it() {
     );
     led.cluster.accept(set(Some(schedule)));
     led.run(3, NO_FAULT);
-    assert!(
-        led.check("repository_failing")
-            .unwrap()
-            .message
-            .contains("no node")
-    );
+    weft_message::assert_says!(led.check("repository_failing").unwrap().message, "no node");
     led.run(1, &configured);
     assert_eq!(runner(&led), Some(NodeId(2)));
 
@@ -255,12 +250,7 @@ fn a_repository_moves_to_the_next_node_that_has_it() {
         .accept(record(2, BackupOutcome::Opened(Err("not\nmounted".into()))));
     led.run(100, &configured);
     assert!(led.cluster.state.map.uptime >= 60);
-    assert!(
-        led.check("repository_failing")
-            .unwrap()
-            .message
-            .contains("not mounted")
-    );
+    weft_message::assert_says!(led.check("repository_failing").unwrap().message, "not mounted");
     assert_eq!(runner(&led), Some(NodeId(3)));
     led.cluster
         .accept(record(3, BackupOutcome::Opened(Ok("0123abcd".into()))));

@@ -25,10 +25,9 @@ fn a_voter_whose_disk_hangs_leaves_no_voter_to_spare_and_health_names_the_disk()
     });
     let checks = assess(&cluster.state, &Reports::from([(sick.id, report)]), &raft, 0).checks;
     let check = |code: &str| checks.iter().find(|check| check.code == code).unwrap();
-    assert!(
-        check("system_disk_stalled")
-            .message
-            .ends_with("node-2 (/var/lib/weft on /dev/sda2, for 12 s)")
+    weft_message::assert_says!(
+        check("system_disk_stalled").message,
+        "node-2 (/var/lib/weft on /dev/sda2, for 12 s)$"
     );
     assert_eq!(check("no_voter_to_spare").subjects, ["node-1", "node-3"]);
 

@@ -290,8 +290,8 @@ mod tests {
     async fn a_device_that_lies_fails() {
         let device: Device = Rc::new(Counterfeit(MemoryDrive::device(64 << 20)));
         let error = test_writes(&device).await.unwrap_err().to_string();
-        assert!(error.contains("smaller than it says"), "{error}");
+        weft_message::assert_says!(error, "smaller than it says");
         let error = test_zeroes(&device).await.unwrap_err().to_string();
-        assert!(error.contains("its neighbour was zeroed"), "{error}");
+        weft_message::assert_says!(error, "its neighbour was zeroed");
     }
 }

@@ -139,7 +139,10 @@ impl History {
             let group = site.group();
             !group.is_primary()
                 && group.recovery_point().is_none()
-                && group.lacks_point().contains("replication delete")
+                && group
+                    .lacks_point()
+                    .steps()
+                    .any(|step| step.operation == "replication delete")
         };
         if sites.sites.iter().any(is_beyond_repair) {
             return;

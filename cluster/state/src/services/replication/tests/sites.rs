@@ -99,7 +99,7 @@ impl OneSite {
     #[track_caller]
     pub(super) fn refuses(&mut self, command: impl Into<Command>, text: &str) {
         let refusal = self.cluster.refuse(command.into()).to_string();
-        assert!(refusal.contains(text), "{refusal}");
+        weft_message::assert_says!(refusal, text);
     }
 
     pub(super) fn delete_newest_point(&mut self, member: usize) {

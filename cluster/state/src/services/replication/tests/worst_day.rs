@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use weft_message::assert_says;
+
 use super::random::{History, seeds};
 use super::sites::{A, B, OneSite, Sites};
 use super::{failure, replicated};
@@ -82,7 +84,7 @@ fn find_way_out(sites: &mut Sites, site: usize, seed: u64) {
 
 #[test]
 fn doubtful_contents_never_spread_unasked_and_every_history_has_a_way_out() {
-    let mut paused = 0;
+    let mut problems = std::collections::BTreeSet::new();
     for seed in 0..2 * seeds() {
         let mut random = Seeded(seed);
         let mut history = History::new(seed);
@@ -109,12 +111,7 @@ fn doubtful_contents_never_spread_unasked_and_every_history_has_a_way_out() {
             for (value, (site, member)) in &wrong {
                 let other = &history.sites.sites[1 - site];
                 assert_ne!(other.contents()[*member][0], *value, "seed {seed}");
-                paused += usize::from(
-                    other
-                        .group()
-                        .problem()
-                        .is_some_and(|text| text.contains("may lack writes")),
-                );
+                problems.extend(other.group().problem().map(String::from));
             }
             history.check();
         }
@@ -122,7 +119,7 @@ fn doubtful_contents_never_spread_unasked_and_every_history_has_a_way_out() {
             find_way_out(&mut history.sites, site, seed);
         }
     }
-    assert!(paused > 0);
+    assert_says!(String::from_iter(problems), "may lack writes");
 }
 
 #[test]
@@ -132,12 +129,15 @@ fn an_operator_chooses_between_a_source_in_doubt_and_its_replica() {
         let good = sites.sites[B].contents();
         sites.sites[A].set_back(0, 999, Doubt::Recovery);
         let doubtful = sites.sites[A].contents();
-        assert!(failure(sites.next_step(B)).contains("weft volume set v0 --unlabel in-doubt"));
+        assert_says!(
+            failure(sites.next_step(B)),
+            "weft volume set v0 --unlabel in-doubt"
+        );
         assert!(sites.sites[A].findings(0).contains(&"volume_in_doubt".to_owned()));
         if keeps_replica {
             sites.demote(A);
             sites.settle();
-            assert!(sites.promote(B).unwrap_err().contains("may lack writes"));
+            assert_says!(sites.promote(B).unwrap_err(), "may lack writes");
             sites.force(B);
             sites.settle();
             sites.cycle(A);
@@ -160,7 +160,7 @@ fn a_source_that_has_gone_back_unnoticed_is_not_followed() {
     sites.write(A, 0, 1);
     sites.cycle(B);
     sites.sites[A].cluster.state = image;
-    assert!(failure(sites.next_step(B)).contains("has gone back in time"));
+    assert_says!(failure(sites.next_step(B)), "has gone back in time");
     sites.sites[A].set_back(0, 999, Doubt::Recovery);
     sites.sites[A].set_back(1, 999, Doubt::Recovery);
     (0..2).for_each(|member| sites.sites[A].accept_contents(member));
@@ -176,14 +176,14 @@ fn a_source_that_has_gone_back_behind_its_demotion_is_not_followed() {
     sites.settle();
     sites.cycle(B);
     sites.sites[A].cluster.state = image;
-    assert!(failure(sites.next_step(B)).contains("has gone back in time"));
+    assert_says!(failure(sites.next_step(B)), "has gone back in time");
     // A failover that is called off changes nothing about that.
     for _ in 0..3 {
         sites.demote(A);
         sites.settle();
-        assert!(failure(sites.next_step(B)).contains("has gone back in time"));
+        assert_says!(failure(sites.next_step(B)), "has gone back in time");
         sites.force(A);
         sites.settle();
-        assert!(failure(sites.next_step(B)).contains("has gone back in time"));
+        assert_says!(failure(sites.next_step(B)), "has gone back in time");
     }
 }
