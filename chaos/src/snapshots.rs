@@ -116,7 +116,7 @@ impl Findings {
                 });
             }
         }
-        let spec = client.clone_spec(&volume.name, name, CLONE).await?;
+        let spec = client.clone_spec(&volume.name, Some(name), CLONE).await?;
         client.clone_volume(&volume.name, name, &spec).await?;
         tokio::time::sleep(PAUSE).await;
         for source in [CLONE, &snapshot] {

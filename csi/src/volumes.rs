@@ -2,7 +2,7 @@
 
 use tonic::{Code, Status};
 use weft_client::values::VolumeHealth;
-use weft_client::{Client, ErrorKind, ProtectionInfo, VolumeDetails, VolumeRecord, VolumeSpec, VolumeState};
+use weft_client::{Client, ProtectionInfo, VolumeDetails, VolumeRecord, VolumeSpec, VolumeState};
 use weft_host::{filesystem, format};
 use weft_message::Reason;
 
@@ -51,16 +51,16 @@ pub(crate) async fn list(
     }
 }
 
-/// Returns the volume and the snapshot that a new volume `name` starts as. The snapshot of a volume may not exist yet.
-fn source(volumes: &[VolumeRecord], name: &str, source: &ContentSource) -> Result<(String, String)> {
+/// Returns the volume, and the snapshot if there is one, that a new volume starts as.
+fn source<'a>(volumes: &'a [VolumeRecord], source: &ContentSource) -> Result<(&'a str, Option<&'a str>)> {
     match (&source.snapshot, &source.volume) {
         (Some(source), None) => {
             let found = snapshots::find(volumes, &source.snapshot_id);
             let snapshot = found
                 .ok_or_else(|| Status::not_found(format!("snapshot {:?} not found", source.snapshot_id)))?;
-            Ok((snapshot.volume.clone(), snapshot.name.clone()))
+            Ok((&snapshot.volume, Some(&snapshot.name)))
         }
-        (None, Some(source)) => Ok((find(volumes, &source.volume_id)?.name.clone(), names::base(name))),
+        (None, Some(source)) => Ok((&find(volumes, &source.volume_id)?.name, None)),
         _ => Err(invalid("the content source is neither a snapshot nor a volume")),
     }
 }
@@ -152,7 +152,7 @@ pub(crate) async fn create(
     let source = request
         .volume_content_source
         .as_ref()
-        .map(|given| source(&volumes, name, given))
+        .map(|given| source(&volumes, given))
         .transpose()?;
     if named(&volumes, &names::kept(name)).is_some() {
         return Err(Status::already_exists(format!(
@@ -160,17 +160,11 @@ pub(crate) async fn create(
         )));
     }
     let existing = named(&volumes, name);
-    let mut spec = match &source {
+    let mut spec = match source {
         Some((volume, snapshot)) => {
-            if existing.is_none() && *snapshot != names::base(name) {
-                check_source_type(client, &usages, &format!("{volume}@{snapshot}")).await?;
-            } else if existing.is_none() {
-                check_source_type(client, &usages, volume).await?;
-                sizes.smallest(find(&volumes, volume)?.size_bytes)?;
-                client
-                    .create_snapshots_if_not_exist(&[volume], snapshot)
-                    .await
-                    .map_err(status)?;
+            if existing.is_none() {
+                let contents = snapshot.map_or(volume.to_owned(), |snapshot| format!("{volume}@{snapshot}"));
+                check_source_type(client, &usages, &contents).await?;
             }
             client
                 .clone_spec(volume, snapshot, name)
@@ -212,20 +206,11 @@ pub(crate) async fn create(
             None => sizes.smallest(spec.size_bytes())?,
         },
     );
-    let ensured = match &source {
-        Some((volume, snapshot)) => client.clone_volume_if_not_exists(volume, snapshot, &spec).await,
+    let ensured = match source {
+        Some((volume, Some(snapshot))) => client.clone_volume_if_not_exists(volume, snapshot, &spec).await,
+        Some((volume, None)) => client.clone_live_volume(volume, &names::base(name), &spec).await,
         None => client.create_volume_if_not_exists(&spec).await,
     };
-    if let Some((volume, snapshot)) = &source
-        && existing.is_none()
-        && *snapshot == names::base(name)
-        && ensured
-            .as_ref()
-            .is_err_and(|error| error.kind() != ErrorKind::Unreachable)
-    {
-        // The snapshot was taken only for the refused clone. If this fails, `collect_garbage` deletes it later.
-        let _ = client.delete_snapshot(volume, snapshot, false).await;
-    }
     ensured.map_err(|error| creation_status(error, existing.is_some()))?;
     change(client, name, &parameters).await.map_err(|error| {
         let cause = error.message();

@@ -28,16 +28,16 @@ def delete(api: Client, name: str) -> None:
             # Cinder deletes only detached volumes, but a reset of their state detaches them without the driver.
             LOG.warning("Volume %s is deleted, so the hosts %r lose their access.", name, info["allowed_hosts"])
         _force(api, name)
-    delete_base(api, name, info["clone_of"] if info else None)
+    if info is not None:
+        delete_base(api, info)
 
 
-def delete_base(api: Client, clone: str, clone_of: str | None = None) -> None:
-    """Delete the snapshot that was taken for a clone. `clone_of` finds it if the clone has been renamed since."""
-    for snapshot in list(api.items("/snapshots")):
-        reference = f"{snapshot['volume']}@{snapshot['name']}"
-        is_own = snapshot["name"] == BASE_PREFIX + clone or reference == clone_of
-        if is_own and snapshot["name"].startswith(BASE_PREFIX) and not snapshot["clones"]:
-            _delete_snapshot(api, snapshot)
+def delete_base(api: Client, clone: Json) -> None:
+    """Delete the snapshot that was taken for a deleted clone. `delete_unused_bases` finds that of a flattened clone."""
+    volume, _, name = (clone["clone_of"] or "").partition("@")
+    snapshot = api.find("GET", path("volumes", volume, "snapshots", name)) if name.startswith(BASE_PREFIX) else None
+    if snapshot and not snapshot["clones"]:
+        _delete_snapshot(api, snapshot)
 
 
 def delete_unused_bases(api: Client) -> None:

@@ -137,13 +137,12 @@ class WeftDriver(driver.VolumeDriver):
     def _pool(self, name: str) -> Json:
         return self._api.call("GET", path("pools", name))
 
-    def _create(self, volume: Volume, wanted: Json, clone_of: str | None = None) -> None:
-        new = specs.select(wanted, specs.AT_CREATION)
+    def _create(self, volume: Volume, wanted: Json, **source: object) -> None:
+        new = specs.select(wanted, specs.AT_CREATION) | source
         no_flatten = new.pop("no_flatten", False)
-        if clone_of:
+        if source:
             # A clone keeps the block size of its source.
             new.pop("block_bytes", None)
-            new["clone_of"] = clone_of
             if "ec" not in new and not specs.is_temporary_clone(volume):
                 new["pool_parity"] = True
             if no_flatten:
@@ -159,6 +158,7 @@ class WeftDriver(driver.VolumeDriver):
             # Cinder schedules the volume anew, and never asks this back end to delete it.
             with _cleanup(f"volume {volume.name}"):
                 self._api.find("DELETE", path("volumes", volume.name))
+                deletion.delete_base(self._api, info)
             raise
 
     def _label(self, volume: Volume, project: str | None) -> None:
@@ -203,20 +203,13 @@ class WeftDriver(driver.VolumeDriver):
     @_translated()
     def create_volume_from_snapshot(self, volume: Volume, snapshot: Snapshot) -> Json:
         wanted = specs.of_new(volume)
-        self._create(volume, wanted, f"{snapshot.volume_name}@{snapshot.name}")
+        self._create(volume, wanted, clone_of=f"{snapshot.volume_name}@{snapshot.name}")
         return {"provider_geometry": snapshot.volume.provider_geometry}
 
     @_translated()
     def create_cloned_volume(self, volume: Volume, src_vref: Volume) -> Json:
-        wanted = specs.of_new(volume)
-        base = deletion.BASE_PREFIX + volume.name
-        self._api.call("POST", path("volumes", src_vref.name, "snapshots"), {"name": base})
-        try:
-            self._create(volume, wanted, f"{src_vref.name}@{base}")
-        except ApiError:
-            with _cleanup(f"snapshot {src_vref.name}@{base}"):
-                deletion.delete_base(self._api, volume.name)
-            raise
+        base = f"{src_vref.name}@{deletion.BASE_PREFIX}{volume.name}"
+        self._create(volume, specs.of_new(volume), clone_of=base, take_snapshot=True)
         return {"provider_geometry": src_vref.provider_geometry}
 
     @_translated()

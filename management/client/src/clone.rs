@@ -29,12 +29,13 @@ pub struct FlattenProgress {
 
 impl Client {
     /// Returns what a clone called `name` is like unless the caller changes it: as the snapshot's volume, with the
-    /// snapshot's size.
-    pub async fn clone_spec(&self, volume: &str, snapshot: &str, name: &str) -> Result<VolumeSpec> {
+    /// snapshot's size. Without a snapshot it has the volume's size.
+    pub async fn clone_spec(&self, volume: &str, snapshot: Option<&str>, name: &str) -> Result<VolumeSpec> {
         let map = self.map_with(volume).await?;
         let source = volume_named(&map, volume)?;
         let mut options = VolumeOptions::of(&map, source).inherited(Derivation::Clone);
-        options.size_bytes = Some(snapshot_named(source, snapshot)?.1.size_bytes);
+        let snapshot = snapshot.map(|name| snapshot_named(source, name)).transpose()?;
+        options.size_bytes = Some(snapshot.map_or(source.size_bytes, |(_, found)| found.size_bytes));
         Ok(VolumeSpec::with_options(name, options))
     }
 

@@ -241,7 +241,7 @@ impl Session {
             );
             return Err(Failure::Error(Exit::Usage, message));
         };
-        let mut spec = client.clone_spec(volume, snapshot, &name).await?;
+        let mut spec = client.clone_spec(volume, Some(snapshot), &name).await?;
         spec.options.overlay(&new.options());
         spec.options.no_flatten = flatten.no_flatten;
         self.output

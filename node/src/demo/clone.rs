@@ -23,7 +23,7 @@ impl Demo<'_> {
         self.report.snapshot_ms = started.elapsed().as_secs_f64() * 1e3;
 
         let started = Instant::now();
-        let spec = client.clone_spec(VOLUME, SNAPSHOT, CLONE).await?;
+        let spec = client.clone_spec(VOLUME, Some(SNAPSHOT), CLONE).await?;
         client
             .clone_volume(VOLUME, SNAPSHOT, &spec)
             .await

@@ -84,7 +84,7 @@ fn a_call_reads_only_the_volumes_that_it_touches() {
                 .unwrap();
         }
         client.create_snapshots(&["v03"], "s").await.unwrap();
-        let spec = client.clone_spec("v03", "s", "clone").await.unwrap();
+        let spec = client.clone_spec("v03", Some("s"), "clone").await.unwrap();
         client.clone_volume("v03", "s", &spec).await.unwrap();
         for (scope, expected) in [
             (Scope::named("v07"), &["v07"][..]),

@@ -318,6 +318,9 @@ with_volume_options!(
         name: Name,
         /// The snapshot to clone, as `VOLUME@SNAPSHOT`. Without this field the volume is empty, and needs `size_bytes`.
         clone_of: Option<String>,
+        /// Take the snapshot that `clone_of` names first, unless it exists, and delete it again if the clone is refused.
+        #[serde(default)]
+        take_snapshot: bool,
         /// Without `ec`, give a clone the erasure code of its pool if that has more parity than the code of its source.
         #[serde(default)]
         pool_parity: bool,
@@ -346,7 +349,11 @@ async fn create(call: Call, new: NewVolume) -> Result<Created<VolumeInfo>> {
         .transpose()
         .map_err(|message: &str| Failure::conflict(message))?;
     let mut spec = match (source, new.size_bytes) {
-        (Some((volume, snapshot)), _) => client.clone_spec(volume, snapshot, name).await?,
+        (Some((volume, snapshot)), _) => {
+            let existing = (!new.take_snapshot).then_some(snapshot);
+            client.clone_spec(volume, existing, name).await?
+        }
+        (None, _) if new.take_snapshot => return Err(Failure::conflict("`take_snapshot` needs `clone_of`")),
         (None, Some(size)) => VolumeSpec::new(name, size.0),
         (None, None) => return Err(Failure::conflict("give `size_bytes`, or `clone_of` for a clone")),
     };
@@ -366,6 +373,7 @@ async fn create(call: Call, new: NewVolume) -> Result<Created<VolumeInfo>> {
         .labels
         .extend(labels.map(|(key, value)| (key, value.0)));
     let ensured = match source {
+        Some((volume, base)) if new.take_snapshot => client.clone_live_volume(volume, base, &spec).await?,
         Some((volume, snapshot)) => client.clone_volume_if_not_exists(volume, snapshot, &spec).await?,
         None => client.create_volume_if_not_exists(&spec).await?,
     };

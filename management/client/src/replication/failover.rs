@@ -320,7 +320,7 @@ impl Client {
             validate::name("volume name", &name)?;
             let found = member.services.ready_point(point);
             let (_, snapshot) = found.ok_or_else(|| Error::refused(group.lacks_point()))?;
-            let spec = self.clone_spec(&member.name, &snapshot.name, &name).await?;
+            let spec = self.clone_spec(&member.name, Some(&snapshot.name), &name).await?;
             self.clone_volume(&member.name, &snapshot.name, &spec).await?;
             clones.push(name);
         }
