@@ -270,14 +270,15 @@ impl Controller for ControllerService {
     async fn get_capacity(&self, request: Request<GetCapacityRequest>) -> Reply<GetCapacityResponse> {
         let request = request.get_ref();
         let options = Parameters::parse(&request.parameters, &Default::default())?.options;
-        let (name, pools) = (
-            options.pool.as_deref().unwrap_or("default"),
-            self.client.status().await.map_err(status)?.pools,
-        );
-        let is_usable = Usage::check_all(&request.volume_capabilities).is_ok();
-        let pool = pools
-            .iter()
-            .find(|pool| is_usable && pool.name.as_deref() == Some(name));
+        let pool = match self
+            .client
+            .pool_capacity(options.pool.as_deref().unwrap_or("default"))
+            .await
+        {
+            Err(error) if error.kind() == weft_client::ErrorKind::NotFound => None,
+            found => Some(found.map_err(status)?),
+        };
+        let pool = pool.filter(|_| Usage::check_all(&request.volume_capabilities).is_ok());
         let available = pool.map_or(0, |pool| {
             let (assumed, wanted) = (pool.capacity_ec, options.geometry.unwrap_or(pool.ec));
             // The pool's figure assumes the least efficient code of its volumes, which this one may become.

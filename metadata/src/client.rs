@@ -50,7 +50,7 @@ use crate::access::denial_reason;
 use crate::actor::Claim;
 use crate::belonging::{self, For};
 use crate::envelope::{self, EnvelopeError, Kind};
-use crate::wire::{Proposed, Query, QueryOption, QueryReply, Status};
+use crate::wire::{Proposed, Query, QueryOption, QueryReply, Status, VolumeCounts};
 
 /// The largest message, such as a map or a proposal. Guessed: maps are some hundred KiB.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -354,6 +354,21 @@ impl MetadataClient {
         match self.query_with(Query::Status, QueryOption::ProbeVoters).await? {
             QueryReply::Status(status) => Ok(*status),
             _ => Err(ClientError::Unexpected),
+        }
+    }
+
+    /// Returns the numbers of volumes. For a leader of 0.3.0 it reads all volumes.
+    pub async fn volume_counts(&self) -> Result<VolumeCounts, ClientError> {
+        let scope = Scope::default();
+        let QueryReply::Status(status) = self
+            .query_with(Query::Status, QueryOption::Scoped(&scope))
+            .await?
+        else {
+            return Err(ClientError::Unexpected);
+        };
+        match status.volumes {
+            Some(counts) => Ok(counts),
+            None => Ok(VolumeCounts::of(self.map().await?.volumes.values())),
         }
     }
 

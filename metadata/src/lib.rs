@@ -50,4 +50,4 @@ mod wire;
 pub use client::{ClientError, MetadataClient};
 #[cfg(not(fuzzing))]
 pub use service::{Config, MetadataService};
-pub use wire::{DriveUsage, Status};
+pub use wire::{DriveUsage, Status, VolumeCounts};

@@ -10,6 +10,8 @@ use weft_state::command::BandRequest;
 use weft_state::command::{NewNode, Refusal, ReplacementRequest};
 use weft_state::events::Event;
 use weft_state::healing::QuarantinedChunk;
+use weft_state::map::Volume;
+use weft_state::model::Operation;
 use weft_state::reserve::PoolSpace;
 use weft_state::security::{Grant, PublicKey, TrustList};
 use weft_state::{BandPage, ClusterMap, ClusterState, Command, Scope};
@@ -188,6 +190,34 @@ pub struct Status {
     /// The members that do not work, each with the reason. A leader of an older release names none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub impaired_members: BTreeMap<NodeId, String>,
+    /// The volumes that the caller may see, if the query has a scope. A leader of an older release counts none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volumes: Option<VolumeCounts>,
+}
+
+/// Numbers of volumes, so that a list of nodes or pools need not read the volumes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeCounts {
+    /// By owner, with the hidden volumes.
+    pub by_node: BTreeMap<NodeId, usize>,
+    /// By pool, without the hidden volumes.
+    pub by_pool: BTreeMap<PoolId, usize>,
+}
+
+impl VolumeCounts {
+    /// Counts `volumes`.
+    pub fn of<'a>(volumes: impl Iterator<Item = &'a Volume>) -> Self {
+        let mut counts = Self::default();
+        for volume in volumes {
+            if let Some(owner) = volume.phase.owner() {
+                *counts.by_node.entry(owner.node).or_default() += 1;
+            }
+            if volume.allows(Operation::Count) {
+                *counts.by_pool.entry(volume.pool).or_default() += 1;
+            }
+        }
+        counts
+    }
 }
 
 /// How full a drive is, in MiB.
@@ -233,6 +263,7 @@ impl Status {
             written_per_day: Default::default(),
             devices: Default::default(),
             impaired_members: BTreeMap::new(),
+            volumes: None,
         }
     }
 }

@@ -35,6 +35,8 @@ pub struct Scope {
     pub replications: BTreeSet<String>,
     /// What these hosts have to prove, with two volumes of each.
     pub hosts: BTreeSet<Nqn>,
+    /// Whether all volumes of `hosts` come, and not only two of each.
+    pub has_all_of_hosts: bool,
     /// One page of a list.
     pub page: Option<Page>,
     /// Whether the clones of the chosen volumes come too, and their clones.
@@ -71,6 +73,8 @@ pub enum Listing {
     FormerKey,
     /// The stores of shared blocks.
     Stores,
+    /// The members of all replications.
+    Replicated,
 }
 
 impl Page {
@@ -98,6 +102,7 @@ impl Page {
                 let mut selectors = selector.iter();
                 volume.allows(Operation::List) && selectors.all(|one| one.matches(&volume.services.labels))
             }
+            Listing::Replicated => volume.services.replication.is_some(),
             _ if !volume.allows(Operation::Maintain) => false,
             Listing::Flattening => volume.is_flattening(),
             Listing::Moving => volume.tiers.is_displaced || volume.tiers.next_pool.is_some(),
@@ -157,6 +162,24 @@ impl Scope {
             replications: [name.to_owned()].into(),
             ..Self::default()
         }
+    }
+
+    /// Chooses all volumes of `host`, and what it has to prove.
+    #[must_use]
+    pub fn of_host(host: &Nqn) -> Self {
+        Self {
+            has_all_of_hosts: true,
+            ..Self::default().and_host(host)
+        }
+    }
+
+    /// Chooses a whole list.
+    #[must_use]
+    pub fn of_list(listing: Listing) -> Self {
+        Self::of_page(Page {
+            limit: usize::MAX,
+            ..Page::first(listing)
+        })
     }
 
     /// Chooses a page of a list.
@@ -257,9 +280,14 @@ impl ClusterState {
                 }
             }
         }
+        let per_host = if scope.has_all_of_hosts {
+            usize::MAX
+        } else {
+            VOLUMES_PER_HOST
+        };
         for host in &scope.hosts {
             let own = visible().filter(|volume| volume.has_host(host));
-            chosen.extend(own.take(VOLUMES_PER_HOST).map(with_id));
+            chosen.extend(own.take(per_host).map(with_id));
         }
         let mut readers = Vec::from_iter(chosen.values().copied());
         while let Some(reader) = readers.pop() {

@@ -5,8 +5,8 @@ use std::time::Duration;
 use crate::upgrade::{MIGRATION_TIMEOUT, check_floor};
 use futures_util::future::join_all;
 use tokio::time::Instant;
-use weft_metadata::Status;
 use weft_metadata::client::{ClientError, MetadataClient};
+use weft_metadata::{Status, VolumeCounts};
 use weft_security::{Bootstrap, BootstrapSecret, Identity};
 use weft_state::{ClusterMap, Command, Reply, Scope};
 
@@ -180,6 +180,12 @@ impl Client {
     /// Reads a map that may lack the volumes, which can be thousands.
     pub async fn map_without_volumes(&self) -> Result<ClusterMap> {
         self.map_of(&Scope::default()).await
+    }
+
+    /// Like [`Self::map_without_volumes`], with the numbers of volumes.
+    pub(crate) async fn map_and_counts(&self) -> Result<(ClusterMap, VolumeCounts)> {
+        let map = self.map_without_volumes().await?;
+        Ok((map, self.explain(self.metadata.volume_counts().await).await?))
     }
 
     pub(crate) async fn read_map(&self, scope: Option<&Scope>) -> Result<ClusterMap> {

@@ -163,15 +163,33 @@ impl PoolTiers {
 impl Client {
     /// Returns the health and capacity of the cluster.
     pub async fn status(&self) -> Result<ClusterStatus> {
-        self.status_of(self.map().await?).await
-    }
-
-    pub(crate) async fn status_of(&self, map: ClusterMap) -> Result<ClusterStatus> {
+        let map = self.map().await?;
         let status = self.metadata_status().await?;
         let health = self.assessment().await?;
         let volumes: Vec<_> = map.volumes.values().collect();
         let owners = Owners::query(self, &map, &volumes).await;
         Ok(ClusterStatus::new(&map, &status, &owners, &health))
+    }
+
+    /// Returns the capacity of one pool, without its `tiers` and `dedup`.
+    pub async fn pool_capacity(&self, name: &str) -> Result<PoolStatus> {
+        let map = self.map_without_volumes().await?;
+        let pool = crate::pool::pool_named(&map, name)?;
+        let (status, health) = (
+            self.metadata_status().await?,
+            self.assessment_of_pools(&[]).await?,
+        );
+        let space = status
+            .pools
+            .get(&pool.id)
+            .ok_or_else(|| Error::missing("pool", name))?;
+        Ok(PoolStatus::new(
+            &map,
+            Some(pool),
+            space,
+            health.pools.get(&pool.id),
+            None,
+        ))
     }
 }
 

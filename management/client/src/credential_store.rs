@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use weft_security::{Credential, Identity, files};
 use weft_state::ClusterMap;
+use weft_state::Scope;
 use weft_state::security::{Phase, Subject};
 
 use crate::{Client, Error, ErrorKind, Result, unix_now};
@@ -125,7 +126,7 @@ impl CredentialStore {
     pub async fn token(&self, client: &Client) -> Result<(String, String)> {
         let mut found = self.files.first();
         if !self.is_explicit {
-            client.secure_map().await?;
+            client.secure_map(Some(&Scope::default())).await?;
             found = self.used_by(client);
         }
         match found.map(|(_, own)| (&own.claims().subject, own.key())) {
@@ -139,7 +140,7 @@ impl CredentialStore {
     /// # Errors
     /// `Invalid` if there is none, or its file cannot be replaced.
     pub async fn renew(&self, client: &Client) -> Result<(PathBuf, Credential)> {
-        client.secure_map().await?;
+        client.secure_map(Some(&Scope::default())).await?;
         let (path, own) = self
             .used_by(client)
             .ok_or_else(|| Error::invalid("there is no credential to renew"))?;

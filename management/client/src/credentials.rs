@@ -8,9 +8,11 @@ use serde::Serialize;
 use weft_message::message;
 use weft_proto::id::VolumeId;
 use weft_security::{Credential, JoinToken, Key, fingerprint};
+use weft_state::Scope;
 use weft_state::security::{Grant, Holder, Role, SecurityCommand, TrustList};
 use weft_state::{ClusterMap, Command};
 
+use crate::snapshot::scope_of;
 use crate::volume::volume_named;
 use crate::{Client, Error, Result, validate, view};
 
@@ -92,9 +94,9 @@ fn replicated_volumes(map: &ClusterMap, names: &[String]) -> Result<BTreeSet<Vol
 }
 
 impl Client {
-    /// Reads the cluster map. Fails unless the cluster is secure, or is being made secure.
-    pub(crate) async fn secure_map(&self) -> Result<ClusterMap> {
-        let map = self.map().await?;
+    /// Reads the map of `scope`, or the whole map. Fails unless the cluster is secure, or is being made secure.
+    pub(crate) async fn secure_map(&self, scope: Option<&Scope>) -> Result<ClusterMap> {
+        let map = self.read_map(scope).await?;
         match map.security.is_open() {
             true => Err(Error::refused("the cluster is open, and has no credentials")
                 .with_hint(message!("run `weft security enable`"))),
@@ -112,9 +114,21 @@ impl Client {
         Ok((map, Some(self.explain(self.metadata.trust_list().await).await?)))
     }
 
+    /// Returns the trust list, and a map with the volumes that its credentials name.
     pub(crate) async fn trust_list(&self) -> Result<(ClusterMap, TrustList)> {
-        let map = self.secure_map().await?;
-        Ok((map, self.explain(self.metadata.trust_list().await).await?))
+        let mut map = self.secure_map(Some(&Scope::default())).await?;
+        let trust = self.explain(self.metadata.trust_list().await).await?;
+        let named = Scope::of(
+            trust
+                .credentials
+                .values()
+                .flat_map(|grant| &grant.replicated)
+                .copied(),
+        );
+        if !named.ids.is_empty() {
+            map = self.map_of(&named).await?;
+        }
+        Ok((map, trust))
     }
 
     /// Creates a credential. The private key is generated locally and never sent. With `renews`, the holder can renew the
@@ -130,7 +144,11 @@ impl Client {
         renews: bool,
     ) -> Result<(CredentialInfo, Credential)> {
         validate::name("credential name", name)?;
-        let (map, key) = (self.secure_map().await?, Key::generate());
+        let scope = match role {
+            RoleSpec::Replication(volumes) => scope_of(volumes),
+            _ => Scope::default(),
+        };
+        let (map, key) = (self.secure_map(Some(&scope)).await?, Key::generate());
         let pool = |name: &String| {
             let names = map.pools.values().map(|pool| &pool.name);
             map.pool_named(name)
@@ -178,7 +196,8 @@ impl Client {
     /// # Errors
     /// `Refused` if the credential has another role.
     pub async fn set_credential_volumes(&self, name: &str, volumes: &[String]) -> Result<CredentialInfo> {
-        let (map, trust) = self.trust_list().await?;
+        let (_, trust) = self.trust_list().await?;
+        let map = self.map_of(&scope_of(volumes)).await?;
         let grant = trust.credentials.get(name);
         let mut grant = grant
             .cloned()

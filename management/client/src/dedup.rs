@@ -8,8 +8,10 @@ use weft_health::{ClusterHealth, Savings};
 use weft_message::message;
 use weft_proto::space::Admission;
 use weft_state::ClusterMap;
+use weft_state::Scope;
 use weft_state::map::{Pool, Volume};
 use weft_state::redundancy::VolumeHealth;
+use weft_state::scope::Listing;
 use weft_state::services::DedupCommand;
 
 use crate::pool::pool_named;
@@ -185,7 +187,7 @@ impl Client {
     /// # Errors
     /// `Refused` if it is turned off, or if the pool has no room for a store.
     pub async fn start_dedup(&self, pool: Option<&str>) -> Result<Vec<String>> {
-        let map = self.map().await?;
+        let map = self.map_of(&Scope::of_list(Listing::Stores)).await?;
         let mut pools = select(&map, pool)?;
         pools.retain(|found| found.dedup || pool.is_some());
         if pools.is_empty() {

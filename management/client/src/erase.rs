@@ -51,7 +51,7 @@ impl Client {
             return Err(Error::invalid(format!("path {} is not absolute", path.display())));
         }
         let path = path.map(validate::path).transpose()?.unwrap_or_default();
-        let map = self.map().await?;
+        let map = self.map_without_volumes().await?;
         let removed = map.drives.values().rfind(|drive| drive.name == name);
         let drive = drive_named(&map, name).or_else(|error| removed.ok_or(error))?;
         let DriveHome::Node(node) = drive.home else {

@@ -103,12 +103,25 @@ impl Client {
     /// # Errors
     /// As [`Client::create_snapshots`] and [`Client::clone_volume_if_not_exists`]. If the clone is refused, a snapshot that
     /// this call has taken is deleted.
-    pub async fn clone_live_volume(&self, volume: &str, base: &str, spec: &VolumeSpec) -> Result<EnsuredVolume> {
-        let exists = self.map_with(&spec.name).await?.volume_named(&spec.name).is_some();
+    pub async fn clone_live_volume(
+        &self,
+        volume: &str,
+        base: &str,
+        spec: &VolumeSpec,
+    ) -> Result<EnsuredVolume> {
+        let exists = self
+            .map_with(&spec.name)
+            .await?
+            .volume_named(&spec.name)
+            .is_some();
         let had_base = exists || self.create_snapshots_if_not_exist(&[volume], base).await?.1;
         let ensured = self.clone_volume_if_not_exists(volume, base, spec).await;
         // After a timeout the clone may still be created.
-        if !had_base && ensured.as_ref().is_err_and(|error| error.kind() != ErrorKind::Unreachable) {
+        if !had_base
+            && ensured
+                .as_ref()
+                .is_err_and(|error| error.kind() != ErrorKind::Unreachable)
+        {
             // If this fails, the driver's periodic collection deletes the snapshot.
             let _ = self.delete_snapshot(volume, base, false).await;
         }

@@ -129,7 +129,7 @@ impl Client {
     }
 
     async fn filter_values(&self, name: &str) -> Result<Vec<admin::FilterValue>> {
-        let map = self.map().await?;
+        let map = self.map_with(name).await?;
         let volume = volume_named(&map, name)?;
         let unserved = || {
             Error::unreachable(format!("volume {name} is not served"))

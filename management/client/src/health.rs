@@ -71,7 +71,7 @@ type Survey = BTreeMap<String, Option<AgentState>>;
 impl Client {
     /// Returns the cluster's health within a few seconds. A missing leader or agent is a finding, and not an error.
     pub async fn health(&self) -> HealthReport {
-        let assess = |client: Self, _| async move { client.assessment().await };
+        let assess = |client: Self| async move { client.assessment().await };
         match self.ask_leader_briefly(assess).await {
             Ok(health) => HealthReport::of(&health),
             Err(no_leader) => no_leader.health,
@@ -83,7 +83,7 @@ impl Client {
     /// # Errors
     /// What the agents know without a leader.
     pub async fn overview(&self) -> Result<ClusterStatus, Box<NoLeader>> {
-        self.ask_leader_briefly(|client, map| async move { client.status_of(map).await })
+        self.ask_leader_briefly(|client| async move { client.status().await })
             .await
     }
 
@@ -121,22 +121,21 @@ impl Client {
         Box::new(NoLeader { error, health })
     }
 
-    async fn ask_leader_briefly<T, F>(&self, ask: impl Fn(Self, ClusterMap) -> F) -> Result<T, Box<NoLeader>>
+    async fn ask_leader_briefly<T, F>(&self, ask: impl Fn(Self) -> F) -> Result<T, Box<NoLeader>>
     where
         F: Future<Output = Result<T>>,
     {
         let ask = &ask;
         let attempt = |client: Self, search: Duration| async move {
             let search = client.metadata.clone().with_deadline(search.min(self.timeout));
-            let mut map = search.map().await.ok()?;
+            let map = search.map_without_volumes().await.ok()?;
             let client = client.with_timeout(SECOND_SEARCH_TIMEOUT.min(self.timeout));
-            if map.level < Level::FLOOR {
-                map = match client.map().await {
-                    Ok(migrated) => migrated,
-                    Err(error) => return Some(Err(self.refused(Code::UpgradeUnfinished.label(), error))),
-                };
+            if map.level < Level::FLOOR
+                && let Err(error) = client.map_without_volumes().await
+            {
+                return Some(Err(self.refused(Code::UpgradeUnfinished.label(), error)));
             }
-            match ask(client, map).await {
+            match ask(client).await {
                 Ok(reply) => Some(Ok(reply)),
                 Err(error) if error.is_denial() => Some(Err(self.refused(ACCESS_DENIED, error))),
                 Err(_) => None,

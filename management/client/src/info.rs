@@ -6,13 +6,13 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use weft_health::{ClusterHealth, Tolerance};
 use weft_metadata::Status;
+use weft_metadata::VolumeCounts;
 use weft_proto::band::{DriveClass, Geometry};
 use weft_proto::fabrics::TransportType;
 use weft_proto::id::{DriveId, DriveUuid, HostId, NodeId, PoolId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
 use weft_state::map::{DomainLevel, Drive, DriveHome, Node, NodeState, Pool, Volume};
-use weft_state::model::Operation;
 use weft_state::redundancy::VolumeHealth;
 
 use crate::owners::Owners;
@@ -60,9 +60,8 @@ pub struct NodeInfo {
 }
 
 impl NodeInfo {
-    pub(crate) fn new(map: &ClusterMap, node: &Node) -> Self {
+    pub(crate) fn new(map: &ClusterMap, counts: &VolumeCounts, node: &Node) -> Self {
         let drives = || view::drives(map).filter(|drive| drive.home == DriveHome::Node(node.id));
-        let owners = map.volumes.values().filter_map(|volume| volume.phase.owner());
         Self {
             id: node.id,
             name: node.name.clone(),
@@ -78,7 +77,7 @@ impl NodeInfo {
             flapping: node.fitness.is_flapping(),
             maintenance_until: node.maintenance_until,
             drives: drives().count(),
-            volumes: owners.filter(|owner| owner.node == node.id).count(),
+            volumes: counts.by_node.get(&node.id).copied().unwrap_or(0),
         }
     }
 }
@@ -258,7 +257,7 @@ pub struct PoolInfo {
 }
 
 impl PoolInfo {
-    pub(crate) fn new(map: &ClusterMap, pool: &Pool) -> Self {
+    pub(crate) fn new(map: &ClusterMap, counts: &VolumeCounts, pool: &Pool) -> Self {
         Self {
             id: pool.id,
             name: pool.name.clone(),
@@ -274,10 +273,7 @@ impl PoolInfo {
             quota_bytes: pool.quota_bytes,
             rebuild_room: pool.rebuild_room,
             dedup: pool.dedup,
-            volumes: map
-                .volumes_for(Operation::Count)
-                .filter(|volume| volume.pool == pool.id)
-                .count(),
+            volumes: counts.by_pool.get(&pool.id).copied().unwrap_or(0),
         }
     }
 }

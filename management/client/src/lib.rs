@@ -141,7 +141,7 @@ pub use records::{NodeRecord, Outline, VolumeRecord};
 pub use reencode::ReencodeProgress;
 pub use replication::{
     Drill, EndedReplication, ForcedPromotion, PEER_MAY_BE_UP, RecoveryPoint, ReplicationChange,
-    ReplicationInfo, ReplicationSpec, ReplicationState,
+    ReplicationInfo, ReplicationSpec, ReplicationState, counterparts,
 };
 pub use salvage::{PendingSalvage, SalvageReport};
 pub use scrape::{ScrapeAuthority, ScrapeTargets};

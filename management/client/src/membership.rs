@@ -179,7 +179,10 @@ impl Client {
             Ok(state) => state.state() == Some(IN_NO_CLUSTER),
             Err(error) => error.kind() == ErrorKind::Unreachable,
         };
-        if !self.identity().dials_tls() || !may_be_new().await || self.map().await?.security.is_open() {
+        if !self.identity().dials_tls()
+            || !may_be_new().await
+            || self.map_without_volumes().await?.security.is_open()
+        {
             return self.send_join(agent, force, None).await;
         }
         let (_, token) = self.create_token(JOIN_TIMEOUT).await?;

@@ -2,6 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_metadata::VolumeCounts;
 use weft_state::map::Node;
 use weft_state::rule::PlacementCommand;
 use weft_state::{ClusterMap, Command};
@@ -60,12 +61,18 @@ pub struct Removed {
 impl Client {
     /// Lists all nodes.
     pub async fn nodes(&self) -> Result<Vec<NodeSummary>> {
-        let map = self.map().await?;
+        let (map, counts) = self.map_and_counts().await?;
         Ok(map
             .nodes
             .values()
-            .map(|node| NodeSummary::new(&map, node))
+            .map(|node| NodeSummary::new(&map, &counts, node))
             .collect())
+    }
+
+    /// Returns one node.
+    pub async fn node_info(&self, name: &str) -> Result<NodeInfo> {
+        let (map, counts) = self.map_and_counts().await?;
+        Ok(NodeInfo::new(&map, &counts, node_named(&map, name)?))
     }
 
     /// Returns one node, with the live state of its agent if that is reachable.
@@ -123,8 +130,8 @@ impl Client {
 }
 
 impl NodeSummary {
-    pub(crate) fn new(map: &ClusterMap, node: &Node) -> Self {
-        let info = NodeInfo::new(map, node);
+    pub(crate) fn new(map: &ClusterMap, counts: &VolumeCounts, node: &Node) -> Self {
+        let info = NodeInfo::new(map, counts, node);
         Self {
             node: node.clone(),
             out: info.out,
@@ -145,7 +152,7 @@ impl NodeDetails {
             .values()
             .filter_map(|volume| Some((volume.name.clone(), live.as_ref()?.volume(volume.id)?)))
             .collect();
-        let info = NodeInfo::new(map, node);
+        let info = NodeInfo::new(map, &VolumeCounts::of(map.volumes.values()), node);
         Self {
             live,
             out: info.out,

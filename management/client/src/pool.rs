@@ -6,6 +6,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::Serialize;
 use weft_message::message;
+use weft_metadata::VolumeCounts;
 use weft_proto::band::Geometry;
 use weft_proto::compression::Compression;
 use weft_state::admission::{RebuildRoom, SpaceCommand};
@@ -214,18 +215,18 @@ pub struct DeletedPool {
 impl Client {
     /// Lists all pools.
     pub async fn pools(&self) -> Result<Vec<PoolSummary>> {
-        let map = self.map().await?;
+        let (map, counts) = self.map_and_counts().await?;
         Ok(map
             .pools
             .values()
-            .map(|pool| PoolSummary::new(&map, pool))
+            .map(|pool| PoolSummary::new(&map, &counts, pool))
             .collect())
     }
 
     /// Returns one pool.
     pub async fn pool(&self, name: &str) -> Result<PoolSummary> {
-        let map = self.map().await?;
-        Ok(PoolSummary::new(&map, pool_named(&map, name)?))
+        let (map, counts) = self.map_and_counts().await?;
+        Ok(PoolSummary::new(&map, &counts, pool_named(&map, name)?))
     }
 
     /// Creates a pool. Succeeds if the pool exists with the same settings.
@@ -268,7 +269,7 @@ impl Client {
                 spec.classes.clone()
             },
         };
-        let map = self.map().await?;
+        let map = self.map_without_volumes().await?;
         let known = map.pool_named(name);
         known.map_or(Ok(()), |known| {
             existing::compare_pool(known, &new, shards_per_domain)
@@ -301,7 +302,7 @@ impl Client {
         };
         self.propose(command).await?;
         // The pool exists even if this read fails.
-        let map = self.map().await.ok();
+        let map = self.map_without_volumes().await.ok();
         let unusable = map.and_then(|map| refusal::unusable_default(&map, map.pool_named(name)?));
         Ok(CreatedPool {
             pool: name.to_owned(),
@@ -330,7 +331,10 @@ impl Client {
         let warnings = self.execute(change.plan(&map, &pool)?).await?;
         if change.classes.is_some() {
             pool = pool_named(
-                &self.map().await.map_err(|error| error.with_detail(APPLIED))?,
+                &self
+                    .map_without_volumes()
+                    .await
+                    .map_err(|error| error.with_detail(APPLIED))?,
                 name,
             )?
             .clone();
@@ -402,8 +406,8 @@ impl Client {
 }
 
 impl PoolSummary {
-    pub(crate) fn new(map: &ClusterMap, pool: &Pool) -> Self {
-        let info = PoolInfo::new(map, pool);
+    pub(crate) fn new(map: &ClusterMap, counts: &VolumeCounts, pool: &Pool) -> Self {
+        let info = PoolInfo::new(map, counts, pool);
         Self {
             pool: pool.clone(),
             volumes: info.volumes,

@@ -13,6 +13,7 @@ use weft_state::ClusterMap;
 use weft_state::Scope;
 use weft_state::map::Volume;
 use weft_state::model::Operation;
+use weft_state::scope::Listing;
 use weft_state::services::replication::{Group, NewReplica, PlanChange, ReplicationCommand, Site};
 use weft_state::settings::Derivation;
 
@@ -118,25 +119,43 @@ pub struct ReplicationChange {
 fn group_named<'a>(map: &'a ClusterMap, name: &str) -> Result<Group<'a>> {
     map.replication_group(name).ok_or_else(|| {
         let groups = map.replication_groups();
-        let error = Error::not_found("replication", name, groups.iter().map(Group::name));
+        let error = Error::missing("replication", name);
         let has_volume = |group: &&Group<'_>| group.members.iter().any(|member| member.name == name);
         match groups.iter().find(has_volume) {
             Some(group) => error.with_hint(format!("volume {name} is in replication {}", group.name())),
-            None => error,
+            None => error.with_hint(message!("see `weft replication status`")),
         }
     })
+}
+
+/// Chooses the other site's volumes that belong to the members of `group`.
+#[must_use]
+pub fn counterparts(group: &Group<'_>) -> Scope {
+    Scope {
+        uuids: group.members.iter().map(|member| member.lineage()).collect(),
+        ..Scope::default()
+    }
 }
 
 fn source_named<'a>(site: &'a Site, name: &str) -> Result<&'a Volume> {
     let found = site.volumes.iter().find(|volume| volume.name == name);
     found.ok_or_else(|| {
-        Error::not_found("volume", name, site.volumes.iter().map(|volume| &volume.name)).with_hint(message!(
-            "these are the peer's volumes that its credential names; see `weft credential set` at that site"
+        Error::missing("volume", name).with_hint(message!(
+            "the peer lacks it, or its credential does not name it; see `weft credential set` at that site"
         ))
     })
 }
 
+/// Chooses the members of a replication, and the volume that a mistaken caller may mean.
+fn scope_of_group(name: &str) -> Scope {
+    Scope::of_replication(name).and_named(name)
+}
+
 impl Client {
+    async fn map_of_group(&self, name: &str) -> Result<ClusterMap> {
+        self.map_of(&scope_of_group(name)).await
+    }
+
     /// Creates a replica of each of a peer's volumes, and starts the first copy. Repeating the call completes a group whose
     /// creation was interrupted.
     ///
@@ -150,8 +169,11 @@ impl Client {
             .ok_or_else(|| Error::invalid("name at least one volume"))?;
         let name = spec.name.as_deref().unwrap_or(first.1);
         validate::name("replication name", name)?;
-        let map = self.map().await?;
-        let site = self.peer_site(&map, &spec.peer).await?;
+        let map = self.map_of_group(name).await?;
+        let sources = Vec::from_iter(names.iter().map(|(source, _)| source));
+        let site = self
+            .peer_site(&map, &spec.peer, &crate::snapshot::scope_of(&sources))
+            .await?;
         let unstarted = map.replication_group(name).filter(Group::is_unstarted);
         let earlier = unstarted.map(|group| group.members).unwrap_or_default();
         for own in &earlier {
@@ -217,7 +239,7 @@ impl Client {
     }
 
     async fn remove_new_replicas(&self, group: &str, uuids: &[[u8; 16]]) -> Result<()> {
-        let map = self.map().await?;
+        let map = self.map_of_group(group).await?;
         let added = map
             .existing_volumes()
             .filter(|volume| uuids.contains(&volume.uuid));
@@ -236,7 +258,7 @@ impl Client {
 
     /// Lists the replications in which this cluster has the primaries or the replicas.
     pub async fn replications(&self) -> Result<Vec<ReplicationInfo>> {
-        let map = self.map().await?;
+        let map = self.map_of(&Scope::of_list(Listing::Replicated)).await?;
         let now = self.cluster_time().await?;
         let groups = map.replication_groups();
         Ok(groups
@@ -247,7 +269,7 @@ impl Client {
 
     /// Returns the state of one replication.
     pub async fn replication(&self, name: &str) -> Result<ReplicationInfo> {
-        let map = self.map().await?;
+        let map = self.map_of_group(name).await?;
         let now = self.cluster_time().await?;
         Ok(ReplicationInfo::new(&map, &group_named(&map, name)?, now))
     }
@@ -262,7 +284,7 @@ impl Client {
         name: &str,
         change: &ReplicationChange,
     ) -> Result<ReplicationInfo> {
-        let map = self.map().await?;
+        let map = self.map_of_group(name).await?;
         let group = group_named(&map, name)?;
         if group.is_primary() && change.paused == Some(false) && !group.plan().is_paused {
             return Err(Error::refused(format!(
@@ -270,7 +292,7 @@ impl Client {
             )));
         }
         if let Some(peer) = &change.peer {
-            let site = self.peer_site(&map, peer).await?;
+            let site = self.peer_site(&map, peer, &counterparts(&group)).await?;
             group.pair_with(&map, &site).map_err(Error::refused)?;
         }
         let change = PlanChange {
@@ -294,7 +316,7 @@ impl Client {
     /// # Errors
     /// `Refused` for a primary, and for a replication that is paused or has no peer.
     pub async fn sync_replication(&self, name: &str, is_full: bool) -> Result<ReplicationInfo> {
-        let request = group_named(&self.map_of(&Scope::of_replication(name)).await?, name)?.requested() + 1;
+        let request = group_named(&self.map_of_group(name).await?, name)?.requested() + 1;
         self.propose_replication(ReplicationCommand::Sync {
             group: name.to_owned(),
             request,

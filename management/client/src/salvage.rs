@@ -87,7 +87,7 @@ impl Client {
         preview: &SalvageReport,
         powered_off: Option<&str>,
     ) -> Result<PendingSalvage> {
-        let map = self.map().await?;
+        let map = self.map_of(&Scope::of([preview.id])).await?;
         let found = existing(&map, preview.id)?;
         if let Some(reason) = lack_of_domains(&map, found) {
             return Err(Error::refused(reason));

@@ -98,13 +98,29 @@ impl Client {
     /// Returns the scrub passes of the named volumes and of their bases and stores, or of all volumes if there are no names.
     pub async fn scrub_status(&self, names: &[String]) -> Result<Vec<ScrubStatus>> {
         let map = self.read_map(scope_unless_all(names).as_ref()).await?;
-        let status = |volume: &Volume| ScrubStatus {
+        let status = |volume| ScrubStatus::new(&map, volume);
+        Ok(select(&map, names)?.into_iter().map(status).collect())
+    }
+
+    /// Returns the scrub passes of those `started` volumes that still exist.
+    pub async fn scrub_progress(&self, started: &[StartedScrub]) -> Result<Vec<ScrubStatus>> {
+        let scope = Scope::of(started.iter().map(|scrub| scrub.id));
+        let map = self.map_of(&scope).await?;
+        let volumes = map
+            .existing_volumes()
+            .filter(|volume| scope.ids.contains(&volume.id));
+        Ok(volumes.map(|volume| ScrubStatus::new(&map, volume)).collect())
+    }
+}
+
+impl ScrubStatus {
+    fn new(map: &ClusterMap, volume: &Volume) -> Self {
+        Self {
             volume: volume.name.clone(),
             id: volume.id,
             has_owner: matches!(volume.phase, Phase::Serving { owner } if map.is_live(owner.incarnation)),
             scrub: volume.scrub,
-        };
-        Ok(select(&map, names)?.into_iter().map(status).collect())
+        }
     }
 }
 

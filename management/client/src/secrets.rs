@@ -143,7 +143,7 @@ impl Client {
 
     /// Returns the secrets of a host or an external target.
     pub async fn reveal_secrets(&self, holder: &Holder) -> Result<RevealedSecrets> {
-        let map = self.map().await?;
+        let map = self.map_of_holder(holder).await?;
         status_of(&map, holder)?;
         let Held {
             current: secrets,
@@ -230,7 +230,7 @@ impl Client {
         }
         if !matches!(change, SecretChange::Set { .. }) {
             // A mistyped name must not look like success.
-            status_of(&self.map().await?, holder)?;
+            status_of(&self.map_of_holder(holder).await?, holder)?;
         }
         self.propose_secrets(holder, change).await?;
         self.secret_summary(holder).await
@@ -243,7 +243,8 @@ impl Client {
         };
         self.propose(Command::Secret(command)).await?;
         let Holder::Host(host) = holder else { return Ok(()) };
-        self.wait_for_withdrawals(&self.map().await?, |volume| volume.allowed_hosts.contains(host))
+        let map = self.map_of(&Scope::of_host(host)).await?;
+        self.wait_for_withdrawals(&map, |volume| volume.allowed_hosts.contains(host))
             .await
     }
 
@@ -279,7 +280,7 @@ impl Client {
         secrets: &SecretSet,
         add: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        let map = self.map().await?;
+        let map = self.map_without_volumes().await?;
         let (drives, mut added) = (
             count_drives(&map, target),
             Kinds::from_iter(secrets.keys().copied()),
@@ -304,7 +305,7 @@ impl Client {
             .is_err_and(|error| error.kind() != ErrorKind::Unreachable);
         if has_failed
             && self
-                .map()
+                .map_without_volumes()
                 .await
                 .is_ok_and(|map| count_drives(&map, target) == drives)
         {

@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use weft_security::files::certificate_pem;
 use weft_security::{Credential, Key, fingerprint};
+use weft_state::Scope;
 use weft_state::hosts::HostCommand;
 use weft_state::security::{Phase, SecurityCommand, TrustList, check_lifetime};
 use weft_state::{ClusterMap, Command, Feature};
@@ -66,7 +67,7 @@ pub struct NodeSecurity {
 impl Client {
     /// Returns how secure the cluster is.
     pub async fn security_status(&self) -> Result<SecurityStatus> {
-        if self.map().await?.security.is_open() {
+        if self.map_without_volumes().await?.security.is_open() {
             return Ok(self
                 .describe_security(&ClusterMap::default(), &TrustList::default())
                 .await);
@@ -112,7 +113,7 @@ impl Client {
     /// `Refused` if a node is down.
     pub async fn enable_security(&self, administrator: &str) -> Result<Option<Credential>> {
         validate::name("administrator's name", administrator)?;
-        let map = self.map().await?;
+        let map = self.map_without_volumes().await?;
         if !map.security.is_open() && self.identity().presented().is_some() {
             return Ok(None);
         }
@@ -148,7 +149,7 @@ impl Client {
     /// # Errors
     /// `Refused` if secrets are to be required while an attached host has none.
     pub async fn change_security(&self, change: SecurityChange) -> Result<SecurityStatus> {
-        let map = self.secure_map().await?;
+        let map = self.secure_map(Some(&Scope::default())).await?;
         // Only the first can be refused once the others have passed these checks.
         let mut commands = Vec::from_iter(
             change

@@ -6,9 +6,11 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use weft_message::message;
 use weft_state::ClusterMap;
+use weft_state::Scope;
 use weft_state::labels::Selector;
 use weft_state::map::Volume;
 use weft_state::model::Operation;
+use weft_state::scope::Listing;
 use weft_state::services::{LabelCommand, format_interval};
 
 use crate::{Client, Error, ErrorKind, Result, VolumeDetails};
@@ -29,9 +31,11 @@ pub struct SelectorScheduleInfo {
 impl Client {
     /// Lists the volumes that `selector` selects, or for `None` all.
     pub async fn selected_volumes(&self, selector: Option<&Selector>) -> Result<Vec<VolumeDetails>> {
-        let mut all = self.volumes().await?;
-        all.retain(|details| selector.is_none_or(|selector| selector.matches(&details.info.labels)));
-        Ok(all)
+        let scope = selector.map(|selector| Scope::of_list(Listing::Volumes(Some(selector.clone()))));
+        let map = self.read_map(scope.as_ref()).await?;
+        let mut listed = Vec::from_iter(map.volumes_for(Operation::List));
+        listed.retain(|volume| selector.is_none_or(|selector| selector.matches(&volume.services.labels)));
+        self.details_of(&map, listed).await
     }
 
     /// Returns the names of the volumes that `selector` selects.
@@ -39,7 +43,9 @@ impl Client {
     /// # Errors
     /// `NotFound` if it selects none.
     pub async fn select(&self, selector: &Selector) -> Result<Vec<String>> {
-        let map = self.map().await?;
+        let map = self
+            .map_of(&Scope::of_list(Listing::Volumes(Some(selector.clone()))))
+            .await?;
         let names = Vec::from_iter(selected(&map, selector).map(|volume| volume.name.clone()));
         if names.is_empty() {
             let error = Error::new(ErrorKind::NotFound, format!("no volume matches {selector}"));

@@ -12,6 +12,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use weft_health::ClusterHealth;
 use weft_metadata::Status;
+use weft_metadata::VolumeCounts;
 use weft_proto::band::{BandPurpose, Geometry};
 use weft_proto::id::{DriveId, NodeId, PoolId, VolumeId};
 use weft_proto::nqn::Nqn;
@@ -141,7 +142,7 @@ fn no_stored_struct_is_in_the_json() {
         &map.drives[&DriveId(1)],
         &map.pools[&PoolId(1)],
     );
-    let summary = NodeSummary::new(&map, node);
+    let summary = NodeSummary::new(&map, &VolumeCounts::of(map.volumes.values()), node);
     assert_eq!((summary.drives, summary.volumes), (0, 1));
     assert_eq!(beside_info(summary), json!({}));
     assert_eq!(
@@ -152,7 +153,7 @@ fn no_stored_struct_is_in_the_json() {
     assert_eq!(details.info.registered_nodes, ["b"]);
     assert_eq!(beside_info(details), json!({}));
     assert_eq!(beside_info(DriveSummary::new(&map, &status(), drive)), json!({}));
-    let summary = PoolSummary::new(&map, pool);
+    let summary = PoolSummary::new(&map, &VolumeCounts::of(map.volumes.values()), pool);
     assert_eq!(summary.volumes, 1);
     assert_eq!(beside_info(summary), json!({}));
 }

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use weft_message::message;
 use weft_metadata::ClientError;
 use weft_proto::grpc::admin::HashProgramRequest;
+use weft_state::Scope;
 use weft_state::map::Node;
 use weft_state::{ClusterMap, Level, Refusal};
 
@@ -91,7 +92,7 @@ impl Client {
     /// Returns the cluster's level and each node's version. It asks the agents themselves, because a leader of an older
     /// release does not know their versions.
     pub async fn upgrade_status(&self) -> Result<UpgradeStatus> {
-        let map = self.map_at_any_level(None).await?;
+        let map = self.map_at_any_level(Some(&Scope::default())).await?;
         let nodes = map.nodes.values().map(|node| async move {
             NodeVersion::new(node, self.inspect(&node.control_address).await.ok().as_ref())
         });
@@ -101,7 +102,7 @@ impl Client {
     /// Does [`Client::upgrade_status`], and has each agent hash its program.
     pub async fn upgrade_status_with_digests(&self) -> Result<UpgradeStatus> {
         let mut status = self.upgrade_status().await?;
-        let map = self.map_at_any_level(None).await?;
+        let map = self.map_at_any_level(Some(&Scope::default())).await?;
         let digests = join_all(
             status
                 .nodes
@@ -166,7 +167,7 @@ impl Client {
                 result => break self.explain(result).await?,
             }
         }
-        let level = self.map().await?.level;
+        let level = self.map_without_volumes().await?.level;
         Ok(FinishedUpgrade {
             level,
             previous_level,

@@ -267,9 +267,7 @@ pub struct DeletedVolume {
 impl Client {
     /// Lists all volumes, except those in the trash and the hidden stores of de-duplication.
     pub async fn volumes(&self) -> Result<Vec<VolumeDetails>> {
-        let map = self.map().await?;
-        self.details_of(&map, map.volumes_for(Operation::List).collect())
-            .await
+        self.selected_volumes(None).await
     }
 
     /// Returns the first `limit` of [`Self::volumes`] that `selector` selects, and whose names follow `after`.
@@ -290,7 +288,11 @@ impl Client {
             .await
     }
 
-    async fn details_of(&self, map: &ClusterMap, volumes: Vec<&Volume>) -> Result<Vec<VolumeDetails>> {
+    pub(crate) async fn details_of(
+        &self,
+        map: &ClusterMap,
+        volumes: Vec<&Volume>,
+    ) -> Result<Vec<VolumeDetails>> {
         let owners = Owners::query_all(self, map).await;
         let health = self.assessment_for(map).await?;
         let details = |volume| VolumeDetails::new(map, volume, &owners, &health);

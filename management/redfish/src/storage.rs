@@ -73,11 +73,7 @@ async fn storage(client: &Client) -> Result<Value> {
 }
 
 async fn pool(client: &Client, name: &str) -> Result<Value> {
-    let (info, pools) = (client.pool(name).await?.info, client.status().await?.pools);
-    let capacity = pools
-        .into_iter()
-        .find(|pool| pool.name.as_deref() == Some(name))
-        .ok_or_else(not_found)?;
+    let (info, capacity) = (client.pool(name).await?.info, client.pool_capacity(name).await?);
     let (total, free) = (capacity.usable_bytes, capacity.free_for_hosts_bytes);
     let path = format!("{POOLS}/{name}");
     Ok(resource(

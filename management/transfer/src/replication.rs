@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 use tokio::task::{AbortHandle, JoinSet};
 use weft_client::{Client, Result};
 use weft_proto::id::{NodeId, VolumeId};
+use weft_state::Scope;
+use weft_state::scope::Listing;
 use weft_state::services::replication::{Group, Plan};
 
 use cycle::{Attempt, Ending};
@@ -131,7 +133,7 @@ pub async fn run_replications(
             Ok(()) => pause = (POLL_FACTOR * started.elapsed()).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX),
             Err(error) => tracing::debug!(peer, %error, "no cycle was started; retrying"),
         }
-        // Reading the map of all volumes after each attempt would make a round's cost grow with its square.
+        // Reading all groups after each attempt would make a round's cost grow with its square.
         let mut pause = std::pin::pin!(tokio::time::sleep(pause));
         loop {
             tokio::select! {
@@ -197,7 +199,7 @@ impl Runner {
 
     async fn start_due(&mut self) -> Result<()> {
         let link = Rc::clone(&self.link);
-        let map = link.own.map().await?;
+        let map = link.own.map_of(&Scope::of_list(Listing::Replicated)).await?;
         let now = link.own.cluster_time().await?;
         let mut groups = map.replication_groups();
         groups.retain(|group| {

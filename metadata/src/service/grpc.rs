@@ -471,10 +471,15 @@ impl grpc::metadata_server::Metadata for ClientService {
                     .shared
                     .read(|state| rights::check_query(state, &origin.access, query));
                 checked.map_err(|denial| origin.refuse(&denial))?;
+                let is_visible = |volume: &_| rights::sees(&origin.access, volume);
                 let reply = self.shared.read(|state| match (query, &scope) {
-                    (Query::Map, Some(scope)) => {
-                        let is_visible = |volume: &_| rights::sees(&origin.access, volume);
-                        QueryReply::Map(Box::new(state.excerpt(scope, is_visible)))
+                    (Query::Map, Some(scope)) => QueryReply::Map(Box::new(state.excerpt(scope, is_visible))),
+                    (Query::Status, Some(_)) => {
+                        let visible = state.map.volumes.values().filter(|volume| is_visible(volume));
+                        QueryReply::Status(Box::new(Status {
+                            volumes: Some(crate::VolumeCounts::of(visible)),
+                            ..self.status(state)
+                        }))
                     }
                     (Query::Map, None) if request.without_volumes => {
                         QueryReply::Map(Box::new(state.map.without_volumes()))

@@ -41,7 +41,7 @@ impl Session {
         let is_rebalancing_off = status.done
             && self
                 .client
-                .map()
+                .map_without_volumes()
                 .await
                 .is_ok_and(|map| !map.policy.rebalance_data);
         self.output.one(&status, |status| {

@@ -84,8 +84,9 @@ impl Session {
         let passes: BTreeMap<_, _> = started.iter().map(|scrub| (scrub.id, scrub.pass)).collect();
         let mut wait = Wait::start(self.output, "the scrub", timeout)?;
         loop {
-            let mut volumes = wait.poll(async || self.client.scrub_status(&[]).await).await?;
-            volumes.retain(|volume| passes.contains_key(&volume.id));
+            let volumes = wait
+                .poll(async || self.client.scrub_progress(started).await)
+                .await?;
             let is_left = |volume: &&ScrubStatus| {
                 volume
                     .scrub

@@ -261,11 +261,8 @@ impl Session {
             change,
             SecretChange::FinishRotation | SecretChange::CancelRotation
         );
-        let map = self.client.map().await?;
-        let is_idle = map
-            .secrets
-            .get(holder)
-            .is_some_and(|status| status.rotating.is_empty());
+        let before = self.client.secret_summary(holder).await?;
+        let is_idle = !before.kinds.is_empty() && before.rotating.is_empty();
         let summary = self.client.change_secrets(holder, change).await?;
         if ends_rotation && is_idle {
             eprintln!("weft: warning: {holder} was in no rotation, so its secrets are unchanged");

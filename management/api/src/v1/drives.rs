@@ -125,7 +125,7 @@ struct NewDrive {
 
 async fn add(call: Call, new: NewDrive) -> Result<Created<DriveInfo>> {
     let client = call.client();
-    let agent = client.node(&new.node.0).await?.info.control_address;
+    let agent = client.node_info(&new.node.0).await?.control_address;
     let mut spec = DriveSpec::new(match (new.path, new.address, new.subnqn, new.nsid) {
         (Some(path), None, None, None) => DriveSource::Local { agent, path },
         (None, Some(address), Some(HostNqn(subnqn)), Some(nsid)) => DriveSource::external(

@@ -105,7 +105,7 @@ pub(super) fn operations() -> Vec<Operation> {
             &["volume detach"],
             "Remove that socket",
             async |call, given: Socket| {
-                let agent = call.client().node(&call["node"]).await?.info.control_address;
+                let agent = call.client().node_info(&call["node"]).await?.control_address;
                 Ok(Json(
                     call.client()
                         .detach_guest(&call["volume"], &given.socket, Some(&agent))
@@ -190,7 +190,7 @@ struct NewGuest {
 
 async fn attach_guest(call: Call, new: NewGuest) -> Result<Json<GuestAttachment>> {
     let mut spec = GuestSpec::new(new.socket);
-    spec.agent = Some(call.client().node(&new.node.0).await?.info.control_address);
+    spec.agent = Some(call.client().node_info(&new.node.0).await?.control_address);
     (spec.map_doorbells, spec.shared) = (new.map_doorbells, new.shared);
     Ok(Json(call.client().attach_guest(&call["volume"], &spec).await?))
 }

@@ -41,7 +41,7 @@ pub(super) fn operations() -> Vec<Operation> {
             "getNode",
             &["node show"],
             "One node",
-            async |call, _: Nothing| Ok(Json(call.client().node(&call["node"]).await?.info)),
+            async |call, _: Nothing| Ok(Json(call.client().node_info(&call["node"]).await?)),
         ),
         Operation::new(
             "GET /nodes/{node}/agent",

@@ -9,6 +9,7 @@ use serde::Serialize;
 use weft_message::message;
 use weft_proto::nqn::escape;
 use weft_state::ClusterMap;
+use weft_state::Scope;
 use weft_state::adapters::ManagedAdapter;
 use weft_state::security::{Role, TrustList};
 use weft_state::services::ServiceCommand;
@@ -67,7 +68,14 @@ pub struct RemovedAdapter {
 }
 
 impl AdapterInfo {
-    fn new(map: &ClusterMap, name: &str, adapter: &ManagedAdapter, status: Result<Status>) -> Self {
+    async fn new(client: &Client, name: &str, adapter: &ManagedAdapter, status: Result<Status>) -> Self {
+        let attachments = status.iter().flat_map(|status| &status.attachments);
+        let scope = Scope {
+            uuids: attachments.map(|attachment| attachment.uuid).collect(),
+            ..Scope::default()
+        };
+        // Without a map, the volumes have the names that the adapter knows.
+        let map = client.map_of(&scope).await.unwrap_or_default();
         let describe = |attachment: &AttachmentStatus| {
             let volume = map.volumes.values().find(|volume| volume.uuid == attachment.uuid);
             AdapterSocketInfo {
@@ -137,13 +145,13 @@ impl Registry<'_> {
                 .call(Request::Status, STATUS_TIMEOUT)
                 .await
         };
-        AdapterInfo::new(&self.map, name, adapter, status.await)
+        AdapterInfo::new(self.client, name, adapter, status.await).await
     }
 }
 
 impl Client {
     async fn adapter_registry(&self) -> Result<Registry<'_>> {
-        let map = self.map().await?;
+        let map = self.map_without_volumes().await?;
         let mut trust = None;
         if !map.security.is_open() {
             let list = self.explain(self.metadata.trust_list().await).await?;
@@ -228,7 +236,7 @@ impl Client {
             id: status.id,
             credential: credential.map(str::to_owned),
         };
-        let info = AdapterInfo::new(&registry.map, name, &adapter, Ok(status));
+        let info = AdapterInfo::new(self, name, &adapter, Ok(status)).await;
         self.set_adapter(name, Some(adapter)).await.map(|()| info)
     }
 

@@ -41,7 +41,9 @@ impl Client {
     /// # Errors
     /// `Refused` in an open cluster.
     pub async fn draw_adapter_secrets(&self, uuid: [u8; 16], host: &Nqn, tls: bool) -> Result<SecretSet> {
-        let map = self.secure_map().await?;
+        let map = self
+            .secure_map(Some(&Scope::of_uuid(uuid).and_host(host)))
+            .await?;
         self.complete_secrets(&map, attached(&map, uuid, host)?, host, tls)
             .await
     }

@@ -195,13 +195,12 @@ impl Client {
 
     /// Returns a map in which the proof of `host` can be changed from here.
     async fn map_for_securing(&self, host: &Nqn) -> Result<ClusterMap> {
-        let map = self.secure_map().await?;
+        let map = self.secure_map(Some(&Scope::of_host(host))).await?;
         map.require(Feature::HostProofs)?;
         if map.volumes_of(host).next().is_none() {
-            let attached = host_access(&map)
-                .into_iter()
-                .map(|access| access.host.to_string());
-            return Err(Error::not_found("attached host", host.as_str(), attached));
+            return Err(
+                Error::missing("attached host", host.as_str()).with_hint(message!("see `weft host list`"))
+            );
         }
         Ok(map)
     }
@@ -349,7 +348,7 @@ impl Client {
 
     /// Lets the hosts whose secrets were lost in a recovery connect again, from their former addresses.
     pub async fn readmit_hosts(&self) -> Result<Readmission> {
-        let before = self.secure_map().await?;
+        let before = self.secure_map(None).await?;
         before.require(Feature::HostProofs)?;
         self.propose(ProofCommand::Readmit.into()).await?;
         let after = self.map().await?;

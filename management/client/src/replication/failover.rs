@@ -7,13 +7,14 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use weft_message::{Message, Reason, message};
 use weft_proto::id::VolumeId;
+use weft_state::Scope;
 use weft_state::map::Volume;
 use weft_state::model::Operation;
 use weft_state::redundancy::VolumeHealth;
 use weft_state::services::replication::{Group, PointId, ReplicationCommand};
 use weft_state::{ClusterMap, Feature};
 
-use super::{RecoveryPoint, ReplicationInfo, group_named};
+use super::{RecoveryPoint, ReplicationInfo, counterparts, group_named, scope_of_group};
 use crate::{Client, Error, Result, format_bytes, unix_now, validate};
 
 /// How long a forced promotion waits for the other site, which is probably lost. Guessed.
@@ -72,7 +73,9 @@ impl Client {
         is_done: fn(&Volume) -> bool,
     ) -> Result<ClusterMap> {
         let all_done = |map: &ClusterMap| volumes.iter().filter_map(|id| map.volumes.get(id)).all(is_done);
-        let (has_finished, map) = self.wait_until(None, all_done).await?;
+        let (has_finished, map) = self
+            .wait_until(Some(&Scope::of(volumes.iter().copied())), all_done)
+            .await?;
         if !has_finished {
             let seconds = self.timeout.as_secs();
             return Err(Error::refused(format!(
@@ -92,7 +95,7 @@ impl Client {
             map.replication_group(name)
                 .is_none_or(|group| group.is_primary() || group.unsettled_member().is_none())
         };
-        Ok(self.wait_until(None, is_settled).await?.1)
+        Ok(self.wait_until(Some(&scope_of_group(name)), is_settled).await?.1)
     }
 
     /// Closes a group's primaries to hosts and takes their final point, to which the other site can then be promoted. The
@@ -101,7 +104,7 @@ impl Client {
     /// # Errors
     /// `Refused` if a volume is attached, if the volumes are replicas already, or at the timeout.
     pub async fn demote_replication(&self, name: &str) -> Result<ReplicationInfo> {
-        let map = self.map().await?;
+        let map = self.map_of_group(name).await?;
         let group = group_named(&map, name)?;
         if group.is_replica() && group.yielded().is_none() {
             return Err(Error::refused(format!(
@@ -128,7 +131,7 @@ impl Client {
         };
         self.wait_for_members(&format!("the demotion of {name}"), &members, is_demoted)
             .await?;
-        if group_named(&self.map().await?, name)?.is_primary() {
+        if group_named(&self.map_of_group(name).await?, name)?.is_primary() {
             return Err(Error::refused(format!(
                 "{name} was promoted again before its demotion had ended"
             )));
@@ -194,7 +197,9 @@ impl Client {
         let Some(peer) = &group.plan().peer else {
             return Ok(());
         };
-        let Ok(Ok(site)) = tokio::time::timeout(PEER_TIMEOUT, self.ask_peer(map, peer)).await else {
+        let Ok(Ok(site)) =
+            tokio::time::timeout(PEER_TIMEOUT, self.ask_peer(map, peer, &counterparts(&group))).await
+        else {
             return Ok(());
         };
         let site = site.map_err(|error| {
@@ -237,7 +242,7 @@ impl Client {
             .as_ref()
             .ok_or_else(|| with_force(lacks_peer()))?;
         let site = self
-            .peer_site(map, peer)
+            .peer_site(map, peer, &counterparts(&group))
             .await
             .map_err(|error| with_force(error.message().to_owned()))?;
         let pairing = group.pair_with(map, &site).map_err(with_force)?;
@@ -250,7 +255,7 @@ impl Client {
                 map.replication_group(name)
                     .is_none_or(|group| has_point(&group) || group.has_completed(request))
             };
-            map = self.wait_until(None, has_ended).await?.1;
+            map = self.wait_until(Some(&scope_of_group(name)), has_ended).await?.1;
         }
         let group = group_named(&map, name)?;
         if !has_point(&group) {
@@ -283,7 +288,7 @@ impl Client {
     /// As [`Client::clone_volume`]. `Refused` before the first copy has finished. No clone is left then.
     pub async fn drill_replication(&self, name: &str, suffix: &str) -> Result<Drill> {
         loop {
-            let map = self.map().await?;
+            let map = self.map_of_group(name).await?;
             let group = group_named(&map, name)?;
             if group.is_primary() {
                 return Err(Error::refused(format!("this site has the primary of {name}"))
@@ -302,7 +307,7 @@ impl Client {
                 self.discard_volume(clone).await?;
             }
             // A cycle may have replaced the point between two clones.
-            if recovery_point(&group_named(&self.map().await?, name)?)?.0 == id {
+            if recovery_point(&group_named(&self.map_of_group(name).await?, name)?)?.0 == id {
                 return Err(error);
             }
         }
@@ -338,7 +343,7 @@ impl Client {
         volumes: &[String],
         force: bool,
     ) -> Result<EndedReplication> {
-        let mut map = self.map().await?;
+        let mut map = self.map_of_group(name).await?;
         if !force || !map.supports(Feature::UnservedMembers) {
             map = self.settled_map(name).await?;
         }
@@ -382,15 +387,16 @@ impl Client {
         let has_ended = |volume: &Volume| {
             volume.allows(Operation::Maintain) && volume.services.pending_revert().is_none()
         };
-        let health = self.assessment().await?;
+        let scope = Scope::of(ids.iter().copied());
+        let health = self.assessment_of(&scope).await?;
         let is_served = |id: &VolumeId| {
             let status = health.volumes.get(id);
             status.is_none_or(|status| status.health < VolumeHealth::Unavailable)
         };
         let ids = Vec::from_iter(ids.into_iter().filter(is_served));
-        let map = self
-            .wait_for_members(&format!("the deletion of {name}"), &ids, has_ended)
+        self.wait_for_members(&format!("the deletion of {name}"), &ids, has_ended)
             .await?;
+        let map = self.map_of(&scope).await?;
         let names = |is_kept: bool| {
             let chosen = ending.iter().filter(|member| {
                 map.volumes

@@ -46,13 +46,13 @@ impl Client {
         health.pools.get(&volume.pool)?.free_for_copies_bytes
     }
 
-    /// Has an agent with `peer` in its configuration read that site.
-    pub(super) async fn peer_site(&self, map: &ClusterMap, peer: &str) -> Result<Site> {
-        self.ask_peer(map, peer).await?
+    /// Has an agent with `peer` in its configuration read that site, with at least the volumes of `scope`.
+    pub(super) async fn peer_site(&self, map: &ClusterMap, peer: &str, scope: &Scope) -> Result<Site> {
+        self.ask_peer(map, peer, scope).await?
     }
 
     /// Does [`Self::peer_site`], and asks the runner first. The inner error is that of a site that may be up.
-    pub(super) async fn ask_peer(&self, map: &ClusterMap, peer: &str) -> Result<Result<Site>> {
+    pub(super) async fn ask_peer(&self, map: &ClusterMap, peer: &str, scope: &Scope) -> Result<Result<Site>> {
         validate::name("peer name", peer)?;
         let mut nodes = Vec::from_iter(
             map.nodes
@@ -69,6 +69,7 @@ impl Client {
                     .max_decoding_message_size(SITE_BYTES_MAX);
                 let request = ShowPeerRequest {
                     peer: peer.to_owned(),
+                    scope: serde_json::to_vec(scope).expect("a scope has no maps"),
                 };
                 match data.show_peer(request).await {
                     Err(status) if status.metadata().contains_key(PEER_MAY_BE_UP) => {

@@ -1,5 +1,6 @@
 //! The JSON shapes of `docs/operating/json.md`.
 
+use weft_metadata::VolumeCounts;
 use weft_state::map::DriveHome;
 
 use super::*;
@@ -27,11 +28,25 @@ fn list_and_show_have_the_documented_shape() {
         json!({ "failures_to_spare": 1, "may_fail": may_fail, "stored_bytes": 4096, "logical_bytes": 4096 }),
     );
     for (heading, result) in [
-        ("Node", to_json(NodeSummary::new(&map, node))),
+        (
+            "Node",
+            to_json(NodeSummary::new(
+                &map,
+                &VolumeCounts::of(map.volumes.values()),
+                node,
+            )),
+        ),
         ("Node", to_json(NodeDetails::new(&map, node, None))),
         ("Drive", to_json(DriveSummary::new(&map, &status, drive))),
         ("Drive", to_json(DriveDetails::new(&map, &status, drive))),
-        ("Pool", to_json(PoolSummary::new(&map, &map.pools[&PoolId(1)]))),
+        (
+            "Pool",
+            to_json(PoolSummary::new(
+                &map,
+                &VolumeCounts::of(map.volumes.values()),
+                &map.pools[&PoolId(1)],
+            )),
+        ),
         (
             "Volume",
             to_json(VolumeDetails::new(

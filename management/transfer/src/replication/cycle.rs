@@ -122,14 +122,11 @@ impl Attempt {
 
     async fn fetch_view(&self, peer: &Client) -> Result<View> {
         let map = self.link.own.map_of(&Scope::of_replication(&self.name)).await?;
-        let members = map.replication_group(&self.name).map(|group| group.members);
-        let uuids = members.iter().flatten().map(|member| member.lineage());
-        let counterparts = Scope {
-            uuids: uuids.collect(),
-            ..Scope::default()
-        };
+        let group = map.replication_group(&self.name);
         let site = peer
-            .site(Some(&counterparts))
+            .site(Some(
+                &group.as_ref().map(weft_client::counterparts).unwrap_or_default(),
+            ))
             .await
             .map_err(of_peer(&self.link.peer))?;
         Ok(View { map, site })

@@ -283,7 +283,11 @@ impl DataService {
         &self,
         request: Request<ShowPeerRequest>,
     ) -> Result<Response<ShowPeerReply>, Status> {
-        let name = request.into_inner().peer;
+        let ShowPeerRequest { peer: name, scope } = request.into_inner();
+        let scope = (!scope.is_empty()).then(|| serde_json::from_slice::<weft_state::Scope>(&scope));
+        let scope = scope
+            .transpose()
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let peer = self.peers.iter().find(|peer| peer.name == name).cloned();
         let peer = peer.ok_or_else(|| Status::not_found("this agent has no such peer"))?;
         let permit = self.admit()?;
@@ -293,7 +297,7 @@ impl DataService {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()?;
-            let site = runtime.block_on(async { peer.client()?.site(None).await });
+            let site = runtime.block_on(async { peer.client()?.site(scope.as_ref()).await });
             let site = site.map_err(|error| {
                 let mut status = Status::failed_precondition(format!("peer {name}: {}", error.message()));
                 if error.kind() != weft_client::ErrorKind::Unreachable {
