@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use metrics::{counter, gauge, histogram};
 use tonic::{Code, Request, Status};
+use weft_message::shorten;
 
 use crate::proto::controller_server::Controller;
 use crate::proto::group_controller_server::GroupController;
@@ -50,6 +51,7 @@ struct Call {
 impl Call {
     fn start(method: &'static str, effect: Effect, objects: &[(&str, &str)]) -> Self {
         let objects = Vec::from_iter(objects.iter().map(|(field, id)| format!(" {field}={id:?}"))).concat();
+        let objects = shorten(&objects);
         gauge!(IN_FLIGHT, "method" => method).increment(1);
         tracing::debug!("{method} has started{objects}");
         Self {
@@ -62,6 +64,8 @@ impl Call {
     }
 
     fn finish<T>(mut self, reply: Reply<T>) -> Reply<T> {
+        // A caller cannot read a status that repeats a very long ID.
+        let reply = reply.map_err(|error| Status::new(error.code(), shorten(error.message())));
         self.result = reply.as_ref().map(drop).map_err(Status::clone);
         reply
     }

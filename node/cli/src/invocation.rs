@@ -44,12 +44,26 @@ pub enum Invocation {
     Client(ClientCommand),
 }
 
+/// Prints the help or a usage error, and exits. clap would repeat an argument of any length.
+fn exit_for_usage(error: &clap::Error) -> ! {
+    use clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand as MissingCommand;
+    let text = error.to_string();
+    let short = weft_message::shorten(&text);
+    if !error.use_stderr() || error.kind() == MissingCommand || short == text {
+        error.exit();
+    }
+    eprint!("{short}");
+    std::process::exit(Exit::Usage.code().into())
+}
+
 impl Invocation {
     /// Parses the process's arguments. Exits after printing the help, the version or a usage error.
     #[must_use]
     pub fn parse() -> Self {
         let mut command = crate::help::command();
-        let matches = command.get_matches_mut();
+        let matches = command
+            .try_get_matches_from_mut(std::env::args_os())
+            .unwrap_or_else(|error| exit_for_usage(&error));
         let parsed = Cli::from_arg_matches(&matches);
         let mut cli = parsed.unwrap_or_else(|error| error.format(&mut command).exit());
         let subcommands = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
