@@ -68,14 +68,19 @@ impl Client {
         if nodes.is_empty() {
             nodes = self.known_agents().await;
         }
+        // The doctor runs beside the dumps and asks only the nodes, so that a silent address costs one timeout at most.
+        let doctor = self.at(nodes.values())?;
+        let options = DoctorOptions {
+            skips_bandwidth: true,
+            ..DoctorOptions::default()
+        };
+        let diagnosis = tokio::time::timeout(DOCTOR_TIMEOUT, doctor.doctor(&options));
         let share = LOG_BYTES_MAX / nodes.len().max(1);
         let asked = nodes
             .into_iter()
             .map(|(name, address)| async move { (name, self.dump(&address, share).await) });
-        let dumps: BTreeMap<_, _> = stream::iter(Vec::from_iter(asked))
-            .buffer_unordered(CONCURRENCY)
-            .collect()
-            .await;
+        let dumps = stream::iter(Vec::from_iter(asked)).buffer_unordered(CONCURRENCY);
+        let (dumps, diagnosis) = tokio::join!(dumps.collect::<BTreeMap<_, _>>(), diagnosis);
         let mut errors = Vec::new();
         for (name, dump) in dumps {
             match dump {
@@ -100,11 +105,6 @@ impl Client {
         {
             return Err(error);
         }
-        let options = DoctorOptions {
-            skips_bandwidth: true,
-            ..DoctorOptions::default()
-        };
-        let diagnosis = tokio::time::timeout(DOCTOR_TIMEOUT, self.doctor(&options)).await;
         let too_slow = |_| Error::unreachable("it did not end in time; run `weft doctor --json`");
         bundle.add("doctor", diagnosis.map_err(too_slow).flatten());
         Ok(bundle)
