@@ -12,7 +12,7 @@ use weft_common::affinity;
 use weft_common::metrics::Recorder;
 use weft_state::Command;
 
-use crate::config::{ApiConfig, EngineConfig, FabricConfig};
+use crate::config::{ApiConfig, EngineConfig, FabricConfig, RepositoryConfig};
 use crate::local_cluster::{Agents, Options};
 
 /// The cache of the `memory` stage. Agents have no limit for one volume unless they are given one.
@@ -125,8 +125,16 @@ impl weft_bench::Agents for Agents {
         Ok(())
     }
 
-    fn enable_api(&mut self) {
-        self.set_api(ApiConfig::default());
+    fn enable_api(&mut self, repository: &str, directory: &Path) {
+        self.set_api(ApiConfig {
+            repositories: vec![RepositoryConfig {
+                name: repository.to_owned(),
+                location: directory.display().to_string(),
+                key_file: None,
+                no_encrypt: false,
+            }],
+            ..ApiConfig::default()
+        });
     }
 
     fn api_address(&self) -> Option<SocketAddr> {

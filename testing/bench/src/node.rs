@@ -48,8 +48,8 @@ pub trait Agents {
     fn set_cache_limit(&mut self, mib: u32) -> anyhow::Result<()> {
         anyhow::bail!("these agents cannot limit their caches to {mib} MiB")
     }
-    /// Has the agents serve the REST API. Call it before [`Self::add`].
-    fn enable_api(&mut self) {}
+    /// Has the agents serve the REST API, with a repository for backups. Call it before [`Self::add`].
+    fn enable_api(&mut self, _repository: &str, _directory: &Path) {}
     /// Returns the address of the first agent's REST API.
     fn api_address(&self) -> Option<SocketAddr> {
         None
