@@ -109,12 +109,7 @@ impl Client {
         base: &str,
         spec: &VolumeSpec,
     ) -> Result<EnsuredVolume> {
-        let exists = self
-            .map_with(&spec.name)
-            .await?
-            .volume_named(&spec.name)
-            .is_some();
-        let had_base = exists || self.create_snapshots_if_not_exist(&[volume], base).await?.1;
+        let (_, had_base) = self.create_snapshots_if_not_exist(&[volume], base).await?;
         let ensured = self.clone_volume_if_not_exists(volume, base, spec).await;
         // After a timeout the clone may still be created.
         if !had_base
