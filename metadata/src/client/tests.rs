@@ -101,6 +101,18 @@ async fn a_session_that_knows_the_voters_connects_to_them_alone() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_second_address_is_asked_before_a_silent_first_one_times_out() {
+    let ((_first, first_address), (second, second_address)) = (silent().await, silent().await);
+    let client = MetadataClient::new([first_address, second_address]);
+    // No timeout of the first connection is shorter than this. The request ends here, so it cannot connect later.
+    let asked = tokio::time::timeout(KEEP_ALIVE.0, client.status()).await;
+    assert!(asked.is_err(), "both are silent");
+    tokio::time::resume();
+    let accepted = tokio::time::timeout(TIMEOUT, second.accept()).await;
+    accepted.expect("the second address was asked").unwrap();
+}
+
 #[test]
 fn a_node_that_is_gone_is_not_asked_any_more() {
     let mut state = ClusterState::default();

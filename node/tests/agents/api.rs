@@ -369,7 +369,30 @@ fn a_secure_cluster_needs_tls_and_keeps_each_token_to_its_role() {
             json!({ "name": "more", "role": "administrator" }),
         );
         api.expect(403, "GET repositories/r/backups", NONE);
+        let denied = api.expect(403, "POST repositories/r/backups", json!({ "source": "v" }));
+        assert_eq!(
+            json!([denied["code"], denied["values"]["command"]]),
+            json!(["forbidden", "backup create"])
+        );
     }
+    let tasks = admin.get("tasks")["items"].take();
+    assert!(
+        tasks
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|task| task["kind"] != "backup"),
+        "{tasks}"
+    );
+    let counted = |api: &Http| {
+        api.get("nodes")["items"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|node| node["volumes"].as_u64().unwrap())
+            .sum::<u64>()
+    };
+    assert_eq!(counted(&operator), 1, "an operator counts only its own volumes");
     assert_eq!(admin.get("events?subject=v")["items"][0]["actor"], "operator");
 
     let session = operator.expect(200, "POST sessions", NONE);

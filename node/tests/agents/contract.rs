@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use weft_client::{Client, Scope, VolumeSpec};
 use weft_node::config::ApiConfig;
 
-use crate::common::{folder, on_host, run};
+use crate::common::{HOSTNQN, binary, folder, on_host, run};
 use crate::http::{Http, cluster};
 
 /// Removes the fields that are measured, and so may differ between two calls.
@@ -86,6 +86,10 @@ fn a_call_reads_only_the_volumes_that_it_touches() {
         client.create_snapshots(&["v03"], "s").await.unwrap();
         let spec = client.clone_spec("v03", Some("s"), "clone").await.unwrap();
         client.clone_volume("v03", "s", &spec).await.unwrap();
+        let host = HOSTNQN.parse().unwrap();
+        for name in ["v01", "v02", "v04"] {
+            client.attach_host(name, &host).await.unwrap();
+        }
         for (scope, expected) in [
             (Scope::named("v07"), &["v07"][..]),
             (Scope::named("missing"), &[]),
@@ -93,6 +97,8 @@ fn a_call_reads_only_the_volumes_that_it_touches() {
             (Scope::named("v03").and_clones(), &["v03", "clone"]),
             (Scope::named("clone"), &["v03", "clone"]),
             (Scope::default().and_snapshot("s"), &["v03"]),
+            (Scope::default().and_host(&host), &["v01", "v02"]),
+            (Scope::of_host(&host), &["v01", "v02", "v04"]),
         ] {
             let records = client.records(Some(&scope)).await.unwrap();
             assert_eq!(
@@ -101,6 +107,7 @@ fn a_call_reads_only_the_volumes_that_it_touches() {
                 "{scope:?}"
             );
         }
+        assert_eq!(client.pool("default").await.unwrap().volumes, 13);
         let page = client.volume_page(None, Some("v08".to_owned()), 2).await.unwrap();
         assert_eq!(
             Vec::from_iter(page.iter().map(|one| &one.info.name)),
@@ -108,4 +115,73 @@ fn a_call_reads_only_the_volumes_that_it_touches() {
         );
         assert!(page.iter().all(|one| one.info.health.is_some()));
     });
+}
+
+#[test]
+fn a_clone_of_a_live_volume_gets_its_base_and_the_parity_of_its_pool() {
+    let folder = folder();
+    let agents = cluster(folder.path(), 3, false, ApiConfig::default());
+    let api = Http::new(&agents, 0);
+    run(&agents, "volume create bare --size 8MiB --ec 1+0 --no-redundancy");
+    run(&agents, "volume create safe --size 8MiB --ec 1+2");
+    let clone = |status, name: &str, source: &str, mut body: Value| {
+        body["name"] = name.into();
+        body["clone_of"] = format!("{source}@for-{name}").into();
+        body["take_snapshot"] = true.into();
+        api.expect(status, "POST volumes", body)
+    };
+    for status in [201, 200] {
+        assert_eq!(
+            clone(status, "a", "bare", json!({ "pool_parity": true }))["ec"],
+            "2+1"
+        );
+    }
+    assert_eq!(clone(201, "b", "bare", json!({}))["ec"], "1+0");
+    assert_eq!(
+        clone(201, "c", "safe", json!({ "pool_parity": true }))["ec"],
+        "1+2"
+    );
+    let named = json!({ "pool_parity": true, "ec": "1+0", "no_redundancy": true });
+    assert_eq!(clone(201, "d", "bare", named)["ec"], "1+0");
+
+    // A refusal deletes only the snapshot that the request has taken.
+    run(&agents, "snapshot create safe for-kept");
+    for name in ["kept", "refused"] {
+        assert_eq!(
+            clone(409, name, "safe", json!({ "ec": "8+2" }))["code"],
+            "too_few_domains"
+        );
+    }
+    assert_eq!(clone(409, "bare", "safe", json!({}))["code"], "differs");
+    let snapshots = api.get("volumes/safe/snapshots")["items"].take();
+    let names = Vec::from_iter(snapshots.as_array().unwrap().iter().map(|one| &one["name"]));
+    assert_eq!(json!(names), json!(["for-c", "for-kept"]));
+}
+
+#[test]
+fn a_support_bundle_is_complete_behind_a_silent_first_address() {
+    let folder = folder();
+    let agents = cluster(folder.path(), 3, false, ApiConfig::default());
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut addresses = agents.control_addresses();
+    addresses.insert(0, silent.local_addr().unwrap().to_string());
+    let bundle = on_host(async { Client::new(addresses).unwrap().support_bundle().await }).unwrap();
+    assert_eq!((bundle.agents.len(), bundle.missing), (3, [].into()));
+}
+
+#[test]
+fn a_usage_error_does_not_repeat_very_long_input() {
+    let long = "x".repeat(100_000);
+    for arguments in [&["volume", "create", "v", "--size", &long][..], &[&long]] {
+        let output = std::process::Command::new(binary())
+            .args(arguments)
+            .output()
+            .unwrap();
+        assert_eq!(output.status.code(), Some(2));
+        assert!(
+            (1..4000).contains(&output.stderr.len()),
+            "{}",
+            output.stderr.len()
+        );
+    }
 }

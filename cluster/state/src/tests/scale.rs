@@ -399,3 +399,22 @@ fn a_node_is_sent_its_volumes_with_their_bases_and_clones_and_no_others() {
     of_reader.follow(&cluster.state.map, false);
     of_reader.expect(&cluster.state.map, &[base]);
 }
+
+#[test]
+fn a_cluster_refuses_one_volume_more_than_its_limit() {
+    let mut cluster = Checked::cluster(3, 257, geometry(2, 1));
+    let first = cluster.volume("first");
+    // Checking the invariants of so many volumes would take minutes.
+    let state = &mut cluster.state;
+    for number in 2..crate::map::VOLUMES_MAX {
+        let id = VolumeId((1_000_000 + number).try_into().unwrap());
+        let copy = state.map.volumes[&first].clone();
+        state.map.volumes.insert(id, copy);
+    }
+    let mut create = |name| state.apply(Command::CreateVolume(super::new_volume(name)));
+    let last = create("last");
+    assert!(matches!(last, Reply::Volume(_)), "{last:?}");
+    assert!(matches!(create("more"), Reply::Refused(Refusal::Conflict(_))));
+    assert_eq!(create("last"), last, "a repeated request is no new volume");
+    assert_eq!(state.map.volumes.len(), crate::map::VOLUMES_MAX);
+}

@@ -108,6 +108,36 @@ fn a_volume_writes_through_a_fast_pool_and_moves_to_rotating_drives_behind_a_rea
 }
 
 #[test]
+fn a_volume_operator_awaits_no_report_about_a_volume_with_a_fast_pool() {
+    let directory = folder();
+    let mut agents = agents(directory.path(), 0, 192);
+    agents.set_secure(true);
+    agents.set_drives(2);
+    agents.set_media(&[Media::SCM, Media::LARGE_QLC]);
+    (0..3).for_each(|_| drop(agents.add()));
+    agents.form(3).unwrap();
+    let credential = directory.path().join("tenant.pem").display().to_string();
+    for line in [
+        "pool create fast --class scm --ec 1+2",
+        "pool set default --class qlc",
+        "pool set default --fast-pool fast",
+        "volume create v --size 64MiB",
+        &format!("credential create tenant --role volume-operator --pool default --out {credential}"),
+    ] {
+        crate::common::run(&agents, line);
+    }
+    agents.wait_until_served("v").unwrap();
+    assert_eq!(json(&agents, "volume show v")["info"]["fast_pool"], "fast");
+    let is_settled = |agents: &Agents| {
+        let status = json(agents, &format!("--credential {credential} status"));
+        status["volumes"] == 1 && status["recovery"]["done"] == true
+    };
+    agents
+        .wait_until("the operator awaits nothing", is_settled)
+        .unwrap();
+}
+
+#[test]
 #[ignore = ".ci/full soak: freed space waits for up to a minute"]
 fn the_space_of_a_deleted_volume_is_deallocated() {
     let directory = folder();
