@@ -170,7 +170,7 @@ fn the_manual_leads_through_a_drill_a_disaster_and_the_way_back() {
                     4,
                     "the other site is not demoted",
                 );
-                expect_error(&sites[1], "replication delete db", 4, &["--force"]);
+                expect_refusal(&sites[1], "replication delete db", 4, "--force");
             }
             _ => {}
         }
@@ -338,7 +338,7 @@ fn a_full_copy_writes_only_the_blocks_that_differ_and_waits_for_a_source_in_doub
     write(north, "v", &[7], 2);
 
     run(north, "volume set v --label in-doubt=recovery");
-    expect_error(south, "replication sync v --wait", 4, &["--unlabel in-doubt"]);
+    expect_refusal(south, "replication sync v --wait", 4, "--unlabel in-doubt");
     assert_eq!(point(), first);
     run(north, "volume set v --unlabel in-doubt");
     run(south, "replication sync v --full --wait");
@@ -432,7 +432,7 @@ fn a_second_sites_credential_reads_the_points_of_its_volumes_and_nothing_else() 
         south,
         "replication create private --peer north --every 1d",
         3,
-        "volumes: shared",
+        "`private`",
     );
     run(
         south,
@@ -447,11 +447,11 @@ fn a_second_sites_credential_reads_the_points_of_its_volumes_and_nothing_else() 
         "status",
         &format!("volume attach shared --host {HOSTNQN}"),
     ] {
-        expect_error(
+        expect_refusal(
             north,
             &format!("--credential {} {line}", file.display()),
             4,
-            &["forbidden"],
+            "access denied",
         );
     }
     let map = cluster_map(north).unwrap();
