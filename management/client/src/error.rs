@@ -241,9 +241,18 @@ impl Error {
         Self::missing(noun, name).with_detail(format!("{plural}: {existing}"))
     }
 
-    /// Appends a clause to the message.
+    /// Adds a clause to what the message states, before its advice.
     pub(crate) fn with_detail(mut self, detail: impl Into<Message>) -> Self {
-        self.message += &message!("; {}", printable(&detail.into()));
+        let (statement, advice) = self.message.split_advice();
+        let clauses = [statement, printable(&detail.into()), advice];
+        let message = Message::join(
+            clauses.iter().filter(|clause| !clause.is_empty()),
+            &message!("; "),
+        );
+        self.message = match self.message.reason() {
+            Some(reason) => message.because(reason.clone()),
+            None => message,
+        };
         self
     }
 

@@ -2,8 +2,8 @@
 //!
 //! A [`Command::Batch`] is one log entry, and the leader checks the caller's rights and the cluster's level for all of
 //! it. But `apply` refuses each of its commands separately. So the commands are first applied to a copy of the map. A
-//! command whose refusal the map cannot predict is proposed alone, before the batch. Only a concurrent change or a lost
-//! leader can then interrupt a plan, and the error lists what was applied.
+//! command whose refusal the map cannot predict is proposed alone, before the batch, and is taken back if a second such
+//! command is refused. Only a concurrent change or a lost leader can then interrupt a plan, and the error lists what was applied.
 
 use weft_metadata::ClientError;
 use weft_state::rule::PlacementCommand;
@@ -27,10 +27,14 @@ pub(crate) struct Plan<'a> {
 /// Added to an error that comes after a change.
 pub(crate) const APPLIED: &str = "the change was applied";
 
-struct Step {
+pub(crate) struct Step {
     /// The setting in messages, such as `size`.
     setting: &'static str,
     command: Command,
+    /// Whether the dry run, which knows neither the space in use nor the volumes that the caller cannot see, shows a refusal.
+    is_predictable: bool,
+    /// The command that takes an unpredictable command back.
+    inverse: Option<Command>,
     outcome: Outcome,
 }
 
@@ -92,18 +96,15 @@ impl<'a> Plan<'a> {
     }
 
     /// Adds the command that changes `setting`.
-    pub(crate) fn add(&mut self, setting: &'static str, command: impl Into<Command>) {
-        self.steps.push(Step {
+    pub(crate) fn add(&mut self, setting: &'static str, command: impl Into<Command>) -> &mut Step {
+        let command = command.into();
+        self.steps.push_mut(Step {
             setting,
-            command: command.into(),
+            is_predictable: !matches!(command, Command::SetGeometry { .. } | Command::Placement(_)),
+            command,
+            inverse: None,
             outcome: Outcome::NotApplied,
-        });
-    }
-
-    /// Whether the commands are applied to a copy of the map first. A single command is atomic, and needs only the leader's
-    /// verdict.
-    pub(crate) fn has_dry_run(&self) -> bool {
-        self.steps.len() > 1
+        })
     }
 
     /// Checks the commands, and passes each log entry to `propose`, which returns a refusal as a reply.
@@ -114,31 +115,48 @@ impl<'a> Plan<'a> {
     ) -> Result<()> {
         let map = self.map;
         let sees_all_volumes = role.map_or(map.security.is_open(), |role| *role == Role::Administrator);
-        // Of those that change a volume, at most one is unpredictable: only a caller who sees all volumes may move data.
-        let is_predictable = |step: &Step| match step.command {
-            // The map lacks the space in use.
-            Command::SetGeometry { .. } | Command::Placement(_) => false,
-            Command::RenameVolume { .. } => sees_all_volumes,
-            _ => true,
-        };
-        self.steps.sort_by_key(is_predictable);
-        if self.has_dry_run() {
+        for step in self.steps.iter_mut().filter(|_| !sees_all_volumes) {
+            if let Command::RenameVolume { volume, .. } = step.command {
+                let name = map.volumes[&volume].name.clone();
+                step.leave_to_leader(Some(Command::RenameVolume { volume, name }));
+            }
+        }
+        self.steps
+            .sort_by_key(|step| (step.is_predictable, step.inverse.is_none()));
+        // A single command is atomic, and needs only the leader's verdict.
+        if self.steps.len() > 1 {
             self.check_rights(role)?;
             self.dry_run(role)?;
         }
         let has_consent = self.has_consent || self.is_judged_by_client && self.steps.len() > 1;
         let command_of = |step: &Step| step.command(map, has_consent);
-        for entry in self.steps.chunk_by_mut(|step, _| is_predictable(step)) {
+        for entry in self.steps.chunk_by_mut(|step, _| step.is_predictable) {
             let command = match &*entry {
                 [step] => command_of(step),
                 steps => Command::Batch(steps.iter().map(command_of).collect()),
             };
             let reply = propose(command).await;
             if let Err(error) = record_outcomes(map, entry, reply) {
+                if !entry[0].is_predictable && entry[0].outcome == Outcome::NotApplied {
+                    self.take_back(propose).await;
+                }
                 return Err(self.with_outcomes(error));
             }
         }
         Ok(())
+    }
+
+    /// Proposes the inverses of the commands that were applied.
+    async fn take_back<F: Future<Output = Result<Reply>>>(&mut self, mut propose: impl FnMut(Command) -> F) {
+        for step in &mut self.steps {
+            if let Some(inverse) = step.inverse.take().filter(|_| step.outcome == Outcome::Applied) {
+                step.outcome = match propose(inverse).await {
+                    Ok(Reply::Refused(_)) => Outcome::Applied,
+                    Ok(_) => Outcome::NotApplied,
+                    Err(_) => Outcome::InDoubt,
+                };
+            }
+        }
     }
 
     /// Names the forbidden setting, ahead of any other refusal. The leader enforces the rights.
@@ -219,6 +237,12 @@ fn record_outcomes(map: &ClusterMap, steps: &mut [Step], reply: Result<Reply>) -
 }
 
 impl Step {
+    /// Marks a command whose refusal only the leader can tell.
+    pub(crate) fn leave_to_leader(&mut self, inverse: Option<Command>) {
+        self.is_predictable = false;
+        self.inverse = inverse;
+    }
+
     fn command(&self, map: &ClusterMap, has_consent: bool) -> Command {
         let command = self.command.clone();
         if has_consent {

@@ -120,14 +120,7 @@ impl Client {
                 || change.no_flatten.is_some(),
             ..Scope::named(name).and_named(change.name.as_deref().unwrap_or(name))
         };
-        let map = self.map_of(&scope).await?;
-        let volume = volume_named(&map, name)?;
-        // A guarantee competes with those of all other volumes.
-        let may_need_guarantee = change.guarantee.unwrap_or(volume.is_guaranteed());
-        if may_need_guarantee && change.plan(&map, volume)?.has_dry_run() {
-            return self.map().await;
-        }
-        Ok(map)
+        self.map_of(&scope).await
     }
 
     /// Returns the volume that was `changed`, even if another one has its name by now.
@@ -236,8 +229,25 @@ impl VolumeChange {
             };
             plan.add("limits", command);
         }
+        // Only the leader knows whether the pool has room for a guarantee. A guarantee ends before the volume grows.
+        let set_guarantee = |guarantee| {
+            let chosen = StoredOptions {
+                guarantee: Some(guarantee),
+                ..StoredOptions::default()
+            };
+            Command::from(ServiceCommand::SetExtraOptions { volume, chosen })
+        };
+        if let Some(guarantee) = self.guarantee {
+            let step = plan.add("guarantee", set_guarantee(guarantee));
+            if guarantee && !current.is_guaranteed() {
+                step.leave_to_leader(Some(set_guarantee(false)));
+            }
+        }
         if let Some(size_bytes) = self.size_bytes {
-            plan.add("size", Command::ResizeVolume { volume, size_bytes });
+            let step = plan.add("size", Command::ResizeVolume { volume, size_bytes });
+            if self.guarantee.unwrap_or(current.is_guaranteed()) {
+                step.leave_to_leader(None);
+            }
         }
         if let Some(compression) = self.compression {
             plan.add(
@@ -251,7 +261,7 @@ impl VolumeChange {
         }
         let chosen = StoredOptions {
             no_flatten: self.no_flatten,
-            guarantee: self.guarantee,
+            guarantee: None,
         };
         if !chosen.is_empty() {
             plan.add("options", ServiceCommand::SetExtraOptions { volume, chosen });

@@ -139,6 +139,35 @@ fn nothing_follows_a_reencoding_without_room() {
 }
 
 #[test]
+fn a_guarantee_without_room_changes_nothing() {
+    let operator = Role::VolumeOperator([PoolId(1)].into());
+    let no_room = || Reply::Refused(Refusal::Conflict("no room".into()));
+    // The pool has no room for the guarantee, or has room only for the volume's present size.
+    for (role, fits_now) in [
+        (&Role::Administrator, false),
+        (&Role::Administrator, true),
+        (&operator, true),
+    ] {
+        let mut state = leader();
+        let before = state.map.volumes[&VOLUME].clone();
+        let change = change(|change| change.guarantee = Some(true));
+        let result = execute(state.map.clone(), role, &change, |command| {
+            Ok(match command {
+                Command::Batch(_) => panic!("{command:?} follows a refusal"),
+                Command::ResizeVolume { .. } => no_room(),
+                _ if !fits_now => no_room(),
+                _ => state.apply(command),
+            })
+        });
+        assert_eq!(result, Err(Error::refused("no room")));
+        let after = state.map.volumes.get_mut(&VOLUME).unwrap();
+        assert!(!after.is_guaranteed());
+        after.services.extra.guarantee = None;
+        assert_eq!(*after, before);
+    }
+}
+
+#[test]
 fn race_reports_what_was_applied() {
     let mut state = leader();
     let stale = state.map.clone();
