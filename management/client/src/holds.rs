@@ -6,6 +6,7 @@ use weft_proto::id::{SnapshotId, VolumeId};
 use weft_state::Command;
 use weft_state::Scope;
 use weft_state::map::Volume;
+use weft_state::model::SourceRole;
 use weft_state::services::HoldCommand;
 
 use crate::lease::Renewer;
@@ -130,6 +131,10 @@ impl SnapshotReader {
             .find(|volume| volume.id == self.holds.volume);
         let found = found.ok_or_else(|| deleted("volume"))?;
         self.client.check_bases(&map, found).await?;
+        // The owner of a clone serves while the base does not, and a read of an inherited block then waits without a limit.
+        if map.sources(found).any(|source| source.role == SourceRole::Base) {
+            self.client.check_served(&found.subnqn).await?;
+        }
         Ok(found.clone())
     }
 

@@ -189,7 +189,7 @@ fn service_row(command: &Service) -> Row {
         | Service::Replication(Replication::Add(_) | Replication::Promote { .. }) => OPERATOR.served(),
         Service::Replication(Replication::Sync { .. }) => ROUTINE.served(),
         Service::Trash { .. } => OPERATOR.timed(),
-        Service::Hold(Hold::Create { .. }) => ROUTINE.timed(),
+        Service::Hold(Hold::Create { .. }) => ROUTINE.served().timed(),
 
         Service::HoldSnapshot { .. } | Service::ConfirmSnapshot { .. } | Service::ConfirmRevert { .. }
         | Service::Rewrap { .. } | Service::ConfirmKey { .. } | Service::SetReservations { .. } | Service::SetNodeFilters { .. }
