@@ -228,8 +228,7 @@ impl ClusterState {
 
     pub(super) fn delete_volume(&mut self, id: VolumeId) -> Result<Reply, Refusal> {
         if let Ok(volume) = self.volume(id) {
-            self.map
-                .check_no_clones(id, None, &format!("volume {}", volume.name))?;
+            self.map.check_no_clones(id, None)?;
             for snapshot in volume
                 .services
                 .snapshots

@@ -78,7 +78,12 @@ impl Failure {
         Self::new(StatusCode::NOT_FOUND, message)
     }
 
-    /// The request is well-formed, but contradicts itself or the cluster's state.
+    /// Each field of the request is well-formed, but the fields do not fit together.
+    pub fn invalid(message: impl Into<Message>) -> Self {
+        Error::invalid(message).into()
+    }
+
+    /// The request is well-formed, but contradicts the cluster's state.
     pub fn conflict(message: impl Into<Message>) -> Self {
         Self::new(StatusCode::CONFLICT, message)
     }

@@ -84,8 +84,12 @@ impl fmt::Display for Location {
 
 impl Location {
     pub(crate) fn has_no_repository(&self) -> Error {
-        Error::NotFound(message!(
+        let message = message!(
             "{self} has no backups; check the location and that its disk is mounted. `weft backup create` makes a repository"
-        ))
+        );
+        Error::NotFound(message.because(weft_message::Reason::NotFound {
+            noun: Some("repository".into()),
+            name: Some(self.to_string()),
+        }))
     }
 }

@@ -203,7 +203,7 @@ fn compare_volume(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> Resul
     differences.extend(missing.map(|(key, value)| Some(format!("it lacks the label {key}={value}"))));
     refuse_differences("volume", name, differences).map_err(|error| {
         error.with_hint(message!(
-            "choose another name, or change it with `weft volume resize` or `weft volume set`"
+            "choose another name, or grow it with `weft volume resize`, or change its settings with `weft volume set`"
         ))
     })
 }

@@ -114,6 +114,13 @@ impl Client {
     /// # Errors
     /// `Refused` unless every node has that key first, and if there is no new key. With `force`, nodes that list no keys are left out.
     pub async fn rotate_key(&self, force: bool) -> Result<KeyStatus> {
+        // The advice below is of no use to a caller who may not rotate.
+        let rotation = ServiceCommand::SetClusterKey { id: String::new() }.into();
+        self.check_right(
+            &self.map_without_volumes().await?,
+            &rotation,
+            "rotate the cluster key",
+        )?;
         let nodes = self.key_status().await?.nodes;
         let asked = || nodes.iter().filter(|node| !(force && node.keys.is_empty()));
         if let Some(NodeKeys { node, error, .. }) = asked().find(|node| node.keys.is_empty()) {

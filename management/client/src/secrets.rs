@@ -3,6 +3,7 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 use weft_auth::{ChapSecret, Group, Hash, TlsPsk};
+use weft_message::Reason;
 use weft_proto::nqn::Nqn;
 use weft_state::secrets::{
     Held, Holder, Kind, Kinds, Secret, SecretChange, SecretCommand, SecretSet, SecretStatus,
@@ -107,7 +108,12 @@ impl SecretSummary {
 }
 
 fn status_of<'a>(map: &'a ClusterMap, holder: &Holder) -> Result<&'a SecretStatus> {
-    let missing = || Error::new(ErrorKind::NotFound, format!("{holder} has no secrets"));
+    let missing = || {
+        Error::new(ErrorKind::NotFound, format!("{holder} has no secrets")).because(Reason::NotFound {
+            noun: Some("secret".into()),
+            name: Some(holder.noun_and_name().1),
+        })
+    };
     map.secrets.get(holder).ok_or_else(missing)
 }
 

@@ -302,7 +302,11 @@ impl Client {
         }
         if !force && !obstacles.is_empty() {
             let message = format!("snapshot {volume}@{name} {}", obstacles.join(", and "));
-            return Err(Error::refused(message).with_hint(hint));
+            let reason = Reason::InUse {
+                noun: "snapshot".into(),
+                name: format!("{volume}@{name}"),
+            };
+            return Err(Error::refused(message).because(reason).with_hint(hint));
         }
         let delete = ServiceCommand::DeleteSnapshot {
             volume: found.id,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Serialize;
-use weft_message::message;
+use weft_message::{Reason, message};
 use weft_state::ClusterMap;
 use weft_state::Scope;
 use weft_state::map::Volume;
@@ -89,6 +89,7 @@ impl Client {
             .try_for_each(|name| validate::name("volume name", name))?;
         if map.volume_named(&name).is_some_and(|other| other.id != volume.id) {
             return Err(Error::refused(format!("there is another volume {name}"))
+                .because(Reason::NameTaken { name })
                 .with_hint(message!("give a new name with --as")));
         }
         let restore = ServiceCommand::Restore {

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::time::Instant;
-use weft_message::message;
+use weft_message::{Reason, message};
 use weft_metadata::ClientError;
 use weft_proto::grpc::admin::HashProgramRequest;
 use weft_state::Scope;
@@ -150,11 +150,16 @@ impl Client {
                 status.level,
                 status.obstacles().join(", ")
             );
-            let hint = message!(
-                "run the new release on every node; remove a node that is gone for good with `weft node out` and \
-                        `weft node remove`"
-            );
-            return Err(Error::refused(message).with_hint(hint));
+            let error = Error::refused(message);
+            return Err(match status.nodes.iter().find(|node| !node.up) {
+                Some(down) => error
+                    .because(Reason::NodeDown { node: down.name.clone() })
+                    .with_hint(message!(
+                        "start every agent with the new release; remove a node that is gone for good with `weft node out` and \
+                         `weft node remove`"
+                    )),
+                None => error.with_hint("run the new release on every node"),
+            });
         }
         let start = Instant::now();
         loop {

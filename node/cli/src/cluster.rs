@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::net::TcpStream;
 use weft_client::{Client, CredentialStore, InitSpec, Membership};
+use weft_message::{Message, message};
 use weft_proto::id::NodeId;
 use weft_security::{Identity, JoinToken, files};
 use weft_state::map::{ClusterMap, DriveHome, DriveState};
@@ -56,10 +57,11 @@ impl Session {
         let mut joined = Vec::new();
         for other in others {
             let failed = |error: weft_client::Error| {
-                let message = format!(
-                    "the cluster exists, but {other} has not joined it ({error}); repeat this command with --if-not-exists"
+                let cause = Message::join([error.message()].into_iter().chain(error.hint()), &": ".into());
+                let message = message!(
+                    "the cluster exists, but {other} has not joined it ({cause}); repeat this command with --if-not-exists"
                 );
-                Failure::Error(error.kind().into(), message)
+                weft_client::Error::new(error.kind(), message)
             };
             let member = join_at_own_address(&client, other, spec.force)
                 .await

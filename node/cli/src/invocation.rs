@@ -8,6 +8,8 @@ use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 
 use crate::args::{Cli, Command};
+use crate::failure::Failure;
+use crate::output::Output;
 use crate::{BenchArgs, BenchMapArgs, DemoArgs, Exit};
 
 /// What the command line asks this process to run.
@@ -44,16 +46,15 @@ pub enum Invocation {
     Client(ClientCommand),
 }
 
-/// Prints the help or a usage error, and exits. clap would repeat an argument of any length.
-fn exit_for_usage(error: &clap::Error) -> ! {
-    use clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand as MissingCommand;
+/// Prints the help or the version, or reports a usage error like any other error.
+fn exit_with(error: &clap::Error) -> ! {
     let text = error.to_string();
-    let short = weft_message::shorten(&text);
-    if !error.use_stderr() || error.kind() == MissingCommand || short == text {
-        error.exit();
-    }
-    eprint!("{short}");
-    std::process::exit(Exit::Usage.code().into())
+    let Some(problem) = text.strip_prefix("error: ").filter(|_| error.use_stderr()) else {
+        error.exit()
+    };
+    let json = std::env::args_os().any(|argument| argument == "--json");
+    let failure = Failure::Error(Exit::Usage, problem.trim_end().to_owned());
+    std::process::exit(failure.report(Output { json }, "").into())
 }
 
 impl Invocation {
@@ -61,11 +62,10 @@ impl Invocation {
     #[must_use]
     pub fn parse() -> Self {
         let mut command = crate::help::command();
-        let matches = command
-            .try_get_matches_from_mut(std::env::args_os())
-            .unwrap_or_else(|error| exit_for_usage(&error));
+        let matches = command.try_get_matches_from_mut(std::env::args_os());
+        let matches = matches.unwrap_or_else(|error| exit_with(&error));
         let parsed = Cli::from_arg_matches(&matches);
-        let mut cli = parsed.unwrap_or_else(|error| error.format(&mut command).exit());
+        let mut cli = parsed.unwrap_or_else(|error| exit_with(&error.format(&mut command)));
         let subcommands = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
         cli.operation = Vec::from_iter(subcommands.map(|(name, _)| name)).join(" ");
         let json = cli.json;

@@ -16,6 +16,8 @@ use super::{Failure, Result, Session};
 struct Leaderless<'a> {
     error: String,
     #[serde(flatten)]
+    data: weft_client::ErrorData,
+    #[serde(flatten)]
     health: &'a HealthReport,
 }
 
@@ -28,12 +30,15 @@ impl Session {
             }
             Err(no_leader) => no_leader,
         };
-        let (error, health) = (no_leader.error.to_string(), &no_leader.health);
-        self.output.one(&Leaderless { error, health }, |_| {
-            match health.agents.is_empty() {
-                true => String::new(),
-                false => health_text(health),
-            }
+        let health = &no_leader.health;
+        let leaderless = Leaderless {
+            error: no_leader.error.to_string(),
+            data: no_leader.error.data(),
+            health,
+        };
+        self.output.one(&leaderless, |_| match health.agents.is_empty() {
+            true => String::new(),
+            false => health_text(health),
         });
         eprintln!("weft: {}", no_leader.error);
         Err(Failure::Verdict(Exit::from(no_leader.error.kind()).code()))

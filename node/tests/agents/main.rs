@@ -11,6 +11,7 @@ mod bad_days;
 mod bad_input;
 mod bench_volume;
 mod changed_drives;
+mod codes;
 mod common;
 mod compression;
 mod confinement;

@@ -39,6 +39,8 @@ fn one_bad_field_changes_nothing_and_a_good_request_changes_all() {
     rest(&agents, &sign_in(&agents, &admin, operator), "operator");
     let reader = sign_in(&agents, &admin, json!({ "name": "reader", "role": "read-only" }));
     reader.expect(403, "PATCH volumes/cli", json!({ "weight": 9, "name": "taken" }));
+    // The denial precedes the advice to change the nodes' keys.
+    reader.expect(403, "POST keys/rotate", json!({}));
     redfish(&agents, &admin);
     on_host(csi(&agents, folder.path()));
     pool(&agents, &admin);

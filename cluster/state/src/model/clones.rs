@@ -51,16 +51,24 @@ impl ClusterMap {
             .filter(move |clone| clone.services.base.is_some_and(is_named))
     }
 
-    /// Checks that `what`, a volume or one of its snapshots, can be deleted without harm to a clone.
+    /// Checks that a volume, or one of its snapshots, can be deleted without harm to a clone.
     pub(crate) fn check_no_clones(
         &self,
         volume: VolumeId,
         snapshot: Option<SnapshotId>,
-        what: &str,
     ) -> Result<(), Refusal> {
         let clones = Vec::from_iter(self.clones_of(volume, snapshot));
         let Some(source) = self.volumes.get(&volume).filter(|_| !clones.is_empty()) else {
             return Ok(());
+        };
+        let (noun, own_name) = match snapshot.and_then(|id| source.services.snapshots.get(&id)) {
+            Some(found) => ("snapshot", format!("{}@{}", source.name, found.name)),
+            None => ("volume", source.name.clone()),
+        };
+        let what = format!("{noun} {own_name}");
+        let reason = Reason::InUse {
+            noun: noun.into(),
+            name: own_name,
         };
         // The refusal also goes to volume operators, who must not learn the names in other pools.
         let is_visible = |clone: &&&Volume| clone.pool == source.pool || self.security.is_open();
@@ -69,7 +77,7 @@ impl ClusterMap {
                 "{what} has a clone in another pool, which `weft snapshot list {} --json` names to an administrator; \
                  flatten or delete it first",
                 source.name
-            )));
+            ).because(reason)));
         };
         let others = match clones.len() - 1 {
             0 => String::new(),
@@ -78,10 +86,6 @@ impl ClusterMap {
         let remedy = match services.trashed {
             Some(_) => message!("it is in the trash, so run `weft trash purge {name}` first"),
             None => message!("run `weft volume flatten {name}`, or delete the clone first"),
-        };
-        let reason = Reason::InUse {
-            noun: "volume".into(),
-            name: source.name.clone(),
         };
         Err(conflict(
             message!("{what} has the clone {name}{others}; {remedy}").because(reason),

@@ -298,8 +298,7 @@ impl ClusterState {
         let Some(found) = volume.services.snapshots.get(&snapshot) else {
             return Ok(Reply::Unchanged);
         };
-        let what = format!("snapshot {}@{}", volume.name, found.name);
-        self.map.check_no_clones(id, Some(snapshot), &what)?;
+        self.map.check_no_clones(id, Some(snapshot))?;
         self.map.check_not_recovery_point(volume, found)?;
         if self.is_taken(found) {
             found.check_not_held(&volume.name)?;
@@ -310,7 +309,8 @@ impl ClusterState {
             .is_some_and(|revert| revert.snapshot == snapshot)
         {
             return Err(conflict(format!(
-                "its volume is being reverted to {what}; try again afterwards"
+                "its volume is being reverted to snapshot {}@{}; try again afterwards",
+                volume.name, found.name
             )));
         }
         if !found.is_ready() {

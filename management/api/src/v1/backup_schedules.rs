@@ -139,7 +139,7 @@ fn subject<'a>(call: &'a Call, selector: Option<&'a LabelSelector>) -> Result<Ba
     let volume = call.optional("volume").map(BackupSubject::Volume);
     let named = volume.or(call.optional("pool").map(BackupSubject::Pool));
     let subject = named.xor(selector.map(|selector| BackupSubject::Selector(&selector.0)));
-    subject.ok_or_else(|| Failure::conflict("give either a volume or a pool in the path, or `selector`"))
+    subject.ok_or_else(|| Failure::invalid("give either a volume or a pool in the path, or `selector`"))
 }
 
 async fn set(call: Call, new: NewBackupSchedule) -> Result<Json<Vec<BackupScheduleInfo>>> {

@@ -2,7 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_client::{Reference, VolumeOptions};
+use weft_client::{Error, Reference, VolumeOptions};
 use weft_transfer::backup::{Backups, Choice, RestoreOptions, Selection};
 
 use super::backup_schedules::RetentionRules;
@@ -89,11 +89,8 @@ async fn open(call: &Call) -> Result<Backups> {
     // A repository holds the data of all pools, and the cluster does not guard it.
     call.caller.require_administrator("use backups").await?;
     let name = &call["repository"];
-    let missing = || {
-        Failure::not_found(format!(
-            "repository `{name}` not found; add it under [[api.repository]] of this agent"
-        ))
-    };
+    let missing =
+        || Error::missing("repository", name).with_hint("add it under [[api.repository]] of this agent");
     Ok(call.service.repositories.get(name).ok_or_else(missing)?()?)
 }
 

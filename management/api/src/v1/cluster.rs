@@ -181,7 +181,7 @@ pub(super) async fn bootstrap_client(call: &Call, secret: Option<String>) -> Res
     let secret = secret.map(|text| BootstrapSecret::from_bytes(text.as_bytes(), "of the request"));
     let secret = secret
         .transpose()
-        .map_err(|error| Failure::conflict(error.to_string()))?;
+        .map_err(|error| Failure::invalid(error.to_string()))?;
     Ok(secret.into_iter().fold(
         call.caller.client_for_new_agents().await,
         Client::with_bootstrap_secret,

@@ -136,7 +136,7 @@ async fn add(call: Call, new: NewDrive) -> Result<Created<DriveInfo>> {
             new.domain.map(|name| name.0),
         ),
         _ => {
-            return Err(Failure::conflict(
+            return Err(Failure::invalid(
                 "give either `path`, or all of `address`, `subnqn` and `nsid`",
             ));
         }
@@ -144,7 +144,7 @@ async fn add(call: Call, new: NewDrive) -> Result<Created<DriveInfo>> {
     let unit = new
         .indirection_unit_bytes
         .map(|bytes| IndirectionUnit::try_from(bytes.0));
-    spec.indirection_unit = unit.transpose().map_err(Failure::conflict)?;
+    spec.indirection_unit = unit.transpose().map_err(Failure::invalid)?;
     spec.allow_unreserved = new.allow_unreserved;
     if new.rdma {
         spec.transport = weft_proto::fabrics::TransportType::Rdma;

@@ -145,7 +145,7 @@ struct Addresses {
 fn networks(texts: &[String]) -> Result<BTreeSet<Network>> {
     texts
         .iter()
-        .map(|text| text.parse().map_err(Failure::conflict))
+        .map(|text| text.parse().map_err(Failure::invalid))
         .collect()
 }
 
@@ -154,7 +154,7 @@ impl NewHost {
         let chosen = Authentication::chosen(networks(&self.from)?, self.no_authentication);
         Ok(HostSpec {
             authentication: chosen
-                .map_err(|_| Failure::conflict("give either `from` or `no_authentication`"))?,
+                .map_err(|_| Failure::invalid("give either `from` or `no_authentication`"))?,
             shared: self.shared,
             digests: if self.no_data_digest {
                 Digests::HEADER

@@ -159,7 +159,7 @@ struct Change {
 
 async fn change(call: Call, given: Change) -> Result<Warned<Json<PoolInfo>>> {
     if given.no_fast_pool && given.fast_pool.is_some() {
-        return Err(Failure::conflict("give either `fast_pool` or `no_fast_pool`"));
+        return Err(Failure::invalid("give either `fast_pool` or `no_fast_pool`"));
     }
     let mut change = PoolChange::default();
     let fast_pool = given

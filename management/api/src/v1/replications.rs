@@ -225,7 +225,7 @@ async fn promote(call: Call, given: Promotion) -> Result<Json<ReplicationInfo>> 
         }
     }
     if given.force != given.point.is_some() {
-        return Err(Failure::conflict(
+        return Err(Failure::invalid(
             "give both `force` and `point`, which is the name of the replication's `recovery_point`, or neither",
         ));
     }

@@ -220,7 +220,7 @@ async fn import(call: Call, given: Import) -> Result<Json<SecretSummary>> {
     let secrets = chap_secrets(given.dhchap_secret, given.dhchap_ctrl_secret, given.tls_key)?;
     let (replace, dh_group) = (given.replace, given.dh_group.map(|group| group.0 as u8));
     match given.rotate {
-        true if replace || dh_group.is_some() => Err(Failure::conflict(
+        true if replace || dh_group.is_some() => Err(Failure::invalid(
             "`rotate` cannot be combined with `replace` or `dh_group`",
         )),
         true => change(&call, SecretChange::Rotate(secrets)).await,

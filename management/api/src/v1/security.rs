@@ -319,7 +319,7 @@ struct CreatedCredential {
 
 async fn create_credential(call: Call, new: NewCredential) -> Result<Json<CreatedCredential>> {
     if matches!(new.role.0, RoleSpec::Replication(_)) == new.volumes.is_empty() {
-        return Err(Failure::conflict(
+        return Err(Failure::invalid(
             "the role replication needs `volumes`, and no other role has any",
         ));
     }
@@ -331,7 +331,7 @@ async fn create_credential(call: Call, new: NewCredential) -> Result<Json<Create
             RoleSpec::VolumeOperator(new.pools.into_iter().map(|pool| pool.0).collect())
         }
         (RoleSpec::VolumeOperator(_), true) | (_, false) => {
-            return Err(Failure::conflict(
+            return Err(Failure::invalid(
                 "a volume operator needs `pools`, and no other role has any",
             ));
         }

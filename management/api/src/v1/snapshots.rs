@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_client::{ByteRange, SnapshotInfo};
+use weft_client::{ByteRange, Error, SnapshotInfo};
 
 use super::Force;
 use crate::Failure;
@@ -66,7 +66,7 @@ pub(super) fn operations() -> Vec<Operation> {
                 let volumes: Vec<String> = match (new.volumes, new.selector) {
                     (Some(volumes), None) => volumes.into_iter().map(|name| name.0).collect(),
                     (None, Some(selector)) => call.client().select(&selector.0).await?,
-                    _ => return Err(Failure::conflict("give either `volumes` or `selector`")),
+                    _ => return Err(Failure::invalid("give either `volumes` or `selector`")),
                 };
                 let (object, existed) = call
                     .client()
@@ -229,9 +229,9 @@ pub(super) fn operations() -> Vec<Operation> {
 /// Returns `VOLUME` or `VOLUME@SNAPSHOT` of the path.
 pub(super) fn reference(call: &Call) -> Result<String> {
     match (&call["volume"], call.optional("snapshot")) {
-        (volume, _) if volume.contains('@') => Err(Failure::not_found(format!(
-            "volume `{volume}` not found; a snapshot is under /snapshots of its volume"
-        ))),
+        (volume, _) if volume.contains('@') => Err(Error::missing("volume", volume)
+            .with_hint("a snapshot is under /snapshots of its volume")
+            .into()),
         (volume, Some(snapshot)) => Ok(format!("{volume}@{snapshot}")),
         (volume, None) => Ok(volume.to_owned()),
     }
@@ -293,12 +293,8 @@ struct SelectorInterval {
 async fn get(call: Call, _: Nothing) -> Result<Json<SnapshotInfo>> {
     let all = call.client().snapshots(Some(&call["volume"])).await?;
     let found = all.into_iter().find(|snapshot| snapshot.name == call["snapshot"]);
-    found.map(Json).ok_or_else(|| {
-        Failure::not_found(format!(
-            "snapshot `{}@{}` not found",
-            &call["volume"], &call["snapshot"]
-        ))
-    })
+    let name = reference(&call)?;
+    Ok(Json(found.ok_or_else(|| Error::missing("snapshot", &name))?))
 }
 
 #[derive(Deserialize, JsonSchema)]

@@ -29,9 +29,10 @@ pub(super) fn operations() -> Vec<Operation> {
 }
 
 fn unknown(id: &str) -> Failure {
-    Failure::not_found(format!(
-        "this agent has no task `{id}`; if it was restarted, repeat the request that began it"
-    ))
+    let error = weft_client::Error::missing("task", id);
+    error
+        .with_hint("if this agent was restarted, repeat the request that began the task")
+        .into()
 }
 
 async fn find(call: &Call, id: &str) -> Result<Task> {

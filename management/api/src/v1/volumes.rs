@@ -303,7 +303,7 @@ macro_rules! with_volume_options {
                 (options.encrypt, options.compression) = (self.encrypt, self.compression.as_ref().map(|codec| codec.0));
                 options.guarantee = self.guarantee;
                 for filter in &self.filters {
-                    options.filters.push(filter.0.parse().map_err(|error: String| Failure::conflict(error))?);
+                    options.filters.push(filter.0.parse().map_err(|error: String| Failure::invalid(error))?);
                 }
                 Ok(options)
             }
@@ -347,15 +347,15 @@ async fn create(call: Call, new: NewVolume) -> Result<Created<VolumeInfo>> {
     });
     let source = source
         .transpose()
-        .map_err(|message: &str| Failure::conflict(message))?;
+        .map_err(|message: &str| Failure::invalid(message))?;
     let mut spec = match (source, new.size_bytes) {
         (Some((volume, snapshot)), _) => {
             let existing = (!new.take_snapshot).then_some(snapshot);
             client.clone_spec(volume, existing, name).await?
         }
-        (None, _) if new.take_snapshot => return Err(Failure::conflict("`take_snapshot` needs `clone_of`")),
+        (None, _) if new.take_snapshot => return Err(Failure::invalid("`take_snapshot` needs `clone_of`")),
         (None, Some(size)) => VolumeSpec::new(name, size.0),
-        (None, None) => return Err(Failure::conflict("give `size_bytes`, or `clone_of` for a clone")),
+        (None, None) => return Err(Failure::invalid("give `size_bytes`, or `clone_of` for a clone")),
     };
     let mut options = new.options()?;
     options.no_flatten = new.no_flatten;

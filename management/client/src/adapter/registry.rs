@@ -16,7 +16,7 @@ use weft_state::services::ServiceCommand;
 
 use super::handle::{AdapterHandle, Remote};
 use crate::adapter_protocol::{AttachmentStatus, Protocol, Request, Status};
-use crate::{Client, Error, ErrorKind, Result, validate};
+use crate::{Client, Error, Result, validate};
 
 /// How long to wait for one adapter's status, and how many adapters a listing queries at once.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -116,7 +116,7 @@ struct Registry<'a> {
 impl Registry<'_> {
     fn named(&self, name: &str) -> Result<&ManagedAdapter> {
         self.map.adapters.get(name).ok_or_else(|| {
-            Error::new(ErrorKind::NotFound, format!("no adapter is named {name}")).with_hint(message!(
+            Error::missing("adapter", name).with_hint(message!(
                 "see `weft adapter list`, or add it with `weft adapter add`"
             ))
         })

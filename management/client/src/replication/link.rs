@@ -88,11 +88,9 @@ impl Client {
                 Err(error) => return Err(error),
             }
         }
-        Err(Error::new(
-            ErrorKind::NotFound,
-            format!("no node that is up has the peer {peer}"),
-        )
-        .with_hint("add it under [[peer]] to the agents' configuration, and restart the agents"))
+        Err(Error::missing("peer", peer)
+            .with_detail("no node that is up has it")
+            .with_hint("add it under [[peer]] to the agents' configuration, and restart the agents"))
     }
 
     /// Proposes a step of a replication.

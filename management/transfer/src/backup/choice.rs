@@ -52,7 +52,15 @@ impl Choice<'_> {
     ) -> weft_backup::Result<Vec<&'e Entry>> {
         let mut found = Vec::from_iter(entries);
         let missing = |what: String| {
-            weft_backup::Error::NotFound(message!("there is no backup {what}; see `weft backup list`"))
+            let reason = weft_message::Reason::NotFound {
+                noun: Some("backup".into()),
+                name: self.source.map(|Reference { volume, snapshot }| {
+                    snapshot.map_or(volume.to_owned(), |name| format!("{volume}@{name}"))
+                }),
+            };
+            weft_backup::Error::NotFound(
+                message!("there is no backup {what}; see `weft backup list`").because(reason),
+            )
         };
         if let Some(Reference { volume, snapshot }) = self.source {
             found.retain(|entry| {
