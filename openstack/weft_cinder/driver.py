@@ -137,7 +137,7 @@ class WeftDriver(driver.VolumeDriver):
     def _pool(self, name: str) -> Json:
         return self._api.call("GET", path("pools", name))
 
-    def _create(self, volume: Volume, wanted: Json, **source: object) -> None:
+    def _create(self, volume: Volume, wanted: Json, **source: Any) -> None:
         new = specs.select(wanted, specs.AT_CREATION) | source
         no_flatten = new.pop("no_flatten", False)
         if source:
