@@ -376,6 +376,13 @@ fn a_pool_that_is_full_of_the_shortest_blocks_takes_overwrites_after_a_trim() {
         assert!(end * 512 > 25 << 20, "only {end} blocks were taken");
         let (kept, mut rng) = (end * 3 / 4, Rng::new(1));
         engine.deallocate(vec![range(kept, end)]).await.unwrap();
+        // What a pool without free bands states once it admits writes again.
+        engine.set_low_on_space(true);
+        engine.set_pressure(weft_proto::space::Pressure {
+            is_short: true,
+            collect_percent: 25,
+            ..Default::default()
+        });
         let mut versions = vec![1; kept as usize];
         for version in 2..end / 64 {
             let lbas: Vec<u64> = (0..128).map(|_| rng.below(kept)).collect();
