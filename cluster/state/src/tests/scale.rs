@@ -402,7 +402,7 @@ fn a_node_is_sent_its_volumes_with_their_bases_and_clones_and_no_others() {
 
 #[test]
 fn a_cluster_refuses_one_volume_more_than_its_limit() {
-    let mut cluster = Checked::cluster(3, 257, geometry(2, 1));
+    let mut cluster = Checked::cluster(3, 1 << 20, geometry(2, 1));
     let first = cluster.volume("first");
     // Checking the invariants of so many volumes would take minutes.
     let state = &mut cluster.state;
@@ -414,7 +414,8 @@ fn a_cluster_refuses_one_volume_more_than_its_limit() {
     let mut create = |name| state.apply(Command::CreateVolume(super::new_volume(name)));
     let last = create("last");
     assert!(matches!(last, Reply::Volume(_)), "{last:?}");
-    assert!(matches!(create("more"), Reply::Refused(Refusal::Conflict(_))));
+    let refusal = create("more").accepted().unwrap_err();
+    weft_message::assert_says!(refusal, "32768 volumes");
     assert_eq!(create("last"), last, "a repeated request is no new volume");
     assert_eq!(state.map.volumes.len(), crate::map::VOLUMES_MAX);
 }
