@@ -253,7 +253,7 @@ async fn upgrade(socket: &Path) -> Result<Status> {
                 continue;
             }
         };
-        return Err(Failure::Error(
+        return Err(Failure::new(
             Exit::Refused,
             format!("the running adapter keeps its guests: {reason}"),
         ));

@@ -9,6 +9,7 @@ use weft_client::qemu::{self, Drive};
 use weft_client::{
     Authentication, Detachment, GuestSpec, HostAttachment, HostSpec, ProofKind, Reference, libvirt, parse,
 };
+use weft_message::message;
 use weft_message::shell_word;
 use weft_proto::fabrics::TransportType;
 use weft_proto::nqn;
@@ -151,13 +152,14 @@ impl Session {
     pub(super) async fn attach(&self, args: AttachArgs) -> Result<()> {
         let name = &args.attachment.name;
         if args.attachment.host.is_none() && name.contains('@') {
-            let message = "a guest cannot use a snapshot; attach a clone of it, from `weft volume clone`";
-            return Err(Failure::Error(Exit::Usage, message.to_owned()));
+            let message =
+                message!("a guest cannot use a snapshot; attach a clone of it, from `weft volume clone`");
+            return Err(Failure::new(Exit::Usage, message));
         }
         let authentication = args.proof.chosen()?;
         if args.attachment.host.is_none() && authentication != Authentication::Secret {
             let message = "--from and --no-authentication are for a --host; a guest needs neither";
-            return Err(Failure::Error(Exit::Usage, message.to_owned()));
+            return Err(Failure::new(Exit::Usage, message));
         }
         if let Some((protocol, socket)) = socket_of(&args.attachment) {
             return self.attach_to_adapter(&args, protocol, socket).await;
@@ -194,7 +196,7 @@ impl Session {
             }
             (None, Some(_)) if args.transport.is_some() || args.digests.is_some() => {
                 let message = "a socket of an agent has no --transport or --digests; add --adapter, or leave the option out";
-                return Err(Failure::Error(Exit::Usage, message.to_owned()));
+                return Err(Failure::new(Exit::Usage, message));
             }
             (None, Some(socket)) => {
                 let mut guest = GuestSpec::new(socket);
@@ -349,7 +351,7 @@ fn libvirt_elements(
         (Some(name), [Drive::VhostUser(socket)]) => libvirt::hot_plug(socket, name)?,
         (Some(_), _) => {
             let message = "--hot-plug takes exactly one socket, with --vhost-user; libvirt cannot hot-plug an NVMe drive";
-            return Err(Failure::Error(Exit::Usage, message.to_owned()));
+            return Err(Failure::new(Exit::Usage, message));
         }
         (None, _) => match nvme_boots {
             Some(is_first) => libvirt::domain_with_boot_order(&drives, is_first)?,
@@ -386,7 +388,7 @@ pub(super) fn print_warnings(output: Output, warnings: &[String]) {
 
 /// Reports a malformed `--host`. It is not parsed by clap, whose message would repeat control characters unescaped.
 fn usage_error(message: String) -> Failure {
-    Failure::Error(Exit::Usage, format!("--host: {message}"))
+    Failure::new(Exit::Usage, format!("--host: {message}"))
 }
 
 fn detachment_text(detached: &Detachment) -> String {

@@ -137,15 +137,15 @@ impl RepositoryArgs {
     fn backups(self) -> Result<Backups> {
         let read = |file: &std::path::Path| {
             if !file.exists() && ClusterKey::parse_all(file.as_os_str().as_encoded_bytes()).is_ok() {
-                return Err(Failure::Error(
+                return Err(Failure::new(
                     Exit::Failed,
-                    "--key-file takes the name of a file, and not the key".to_owned(),
+                    "--key-file takes the name of a file, and not the key",
                 ));
             }
             let keys =
                 weft_agent::cluster_keys::read(file).and_then(|text| Ok(ClusterKey::parse_all(&text)?));
             keys.map_err(|error| {
-                Failure::Error(
+                Failure::new(
                     Exit::Failed,
                     escape(&format!("--key-file {}: {error:#}", file.display())),
                 )
@@ -164,7 +164,7 @@ impl RepositoryArgs {
             location: self
                 .repository
                 .parse()
-                .map_err(|error: weft_backup::Error| Failure::Error(Exit::Usage, error.to_string()))?,
+                .map_err(|error: weft_backup::Error| Failure::new(Exit::Usage, error.to_string()))?,
         })
     }
 }
@@ -283,7 +283,7 @@ impl Session {
                         "the repository has no backup of a volume called {}; leave the name out to see all backups",
                         escape(&volume)
                     );
-                    return Err(Failure::Error(Exit::NotFound, message));
+                    return Err(Failure::new(Exit::NotFound, message));
                 }
                 output.rows(&header, &backups, list_row);
             }
@@ -305,7 +305,7 @@ impl Session {
             } => {
                 let selection =
                     Selection::with_retention(origin.choose(source.as_deref())?, retention.rules());
-                let selection = selection.map_err(|error| Failure::Error(Exit::Usage, error.to_string()))?;
+                let selection = selection.map_err(|error| Failure::new(Exit::Usage, error.to_string()))?;
                 self.prune_backups(selection.forgetting_missing(forget_missing), dry_run, place)
                     .await?
             }

@@ -85,9 +85,9 @@ impl SubjectArgs {
 
     fn required(&self) -> Result<BackupSubject<'_>> {
         self.optional().ok_or_else(|| {
-            Failure::Error(
+            Failure::new(
                 Exit::Usage,
-                "name a volume, a pool with --pool, or labels with --selector".to_owned(),
+                "name a volume, a pool with --pool, or labels with --selector",
             )
         })
     }

@@ -199,14 +199,14 @@ fn read_token(path: &Path) -> Result<JoinToken> {
     // An error would print it.
     if path.to_string_lossy().parse::<JoinToken>().is_ok() {
         let message = "--token-file takes a file, or - for standard input, and not the token itself";
-        return Err(Failure::Error(Exit::Usage, message.into()));
+        return Err(Failure::new(Exit::Usage, message));
     }
     let mut bytes = Vec::new();
     if path == Path::new("-") {
         let read = std::io::stdin()
             .take(files::FILE_BYTES_MAX)
             .read_to_end(&mut bytes);
-        read.map_err(|error| Failure::Error(Exit::Failed, format!("cannot read standard input: {error}")))?;
+        read.map_err(|error| Failure::new(Exit::Failed, format!("cannot read standard input: {error}")))?;
     } else {
         bytes = files::read(path)?;
     }

@@ -27,7 +27,7 @@ impl Session {
             let checked = preflight::check(&file)?;
             checked.config.check_rdma().map(|()| checked)
         };
-        let checked = check().map_err(|error| Failure::Error(Exit::Failed, format!("{error:#}")))?;
+        let checked = check().map_err(|error| Failure::new(Exit::Failed, format!("{error:#}")))?;
         self.output.one(&checked, |checked| {
             format!(
                 "configuration {} is valid\n{}",

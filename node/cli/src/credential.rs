@@ -8,6 +8,7 @@ use serde_json::json;
 use weft_client::parse::duration;
 use weft_client::{CredentialStore, RoleSpec, format_duration, unix_now};
 use weft_common::config::Config;
+use weft_message::message;
 use weft_security::Credential;
 use weft_state::security::Subject;
 
@@ -113,8 +114,8 @@ pub(super) fn store(directory: &Path, credential: &Credential) -> Result<PathBuf
         Subject::Node(_) => format!("{}.pem", claims.cluster),
     });
     credential.save(&path).map_err(|error| {
-        let message = format!("{error}; get another credential with `weft credential rescue`");
-        Failure::Error(Exit::Failed, message)
+        let message = message!("{error}; get another credential with `weft credential rescue`");
+        Failure::new(Exit::Failed, message)
     })?;
     Ok(path)
 }
@@ -146,7 +147,7 @@ pub(super) fn expiry(expires_at: Option<u64>) -> String {
 }
 
 fn usage(message: &str) -> Failure {
-    Failure::Error(Exit::Usage, message.into())
+    Failure::new(Exit::Usage, message)
 }
 
 impl Session {
@@ -212,7 +213,7 @@ impl Session {
                 if known.iter().any(|former| former.claims() == renewed.claims())
                     && !self.client.renews(&renewed).await?
                 {
-                    return Err(Failure::Error(
+                    return Err(Failure::new(
                         Exit::Refused,
                         format!(
                             "{} was created with --no-renew, and still expires {}; create a new credential",
@@ -237,7 +238,7 @@ impl Session {
                     .one(&json!({ "name": name, "token": token }), |_| format!("{token}\n"));
             }
             CredentialCommand::Rescue { config, name } => {
-                let failed = |exit, error: anyhow::Error| Failure::Error(exit, format!("{error:#}"));
+                let failed = |exit, error: anyhow::Error| Failure::new(exit, format!("{error:#}"));
                 let config = Config::load(&config).map_err(|error| failed(Exit::Failed, error))?;
                 let directory = CredentialStore::prepare_directory()?;
                 let credential = weft_agent::rescue::request(&config.data_dir, &name).await;
@@ -264,7 +265,7 @@ impl Session {
     ) -> Result<()> {
         if path.symlink_metadata().is_ok() {
             let message = format!("{} exists; name another file with --out", path.display());
-            return Err(Failure::Error(Exit::Failed, message));
+            return Err(Failure::new(Exit::Failed, message));
         }
         CredentialStore::check_writable(path)?;
         let (info, credential) = self

@@ -66,7 +66,7 @@ impl Session {
         };
         if let Some(name) = started.iter().find(|name| !is_on(name)) {
             let message = format!("de-duplication was turned off in pool {name} before the pass had ended");
-            return Err(Failure::Error(Exit::Refused, message));
+            return Err(Failure::new(Exit::Refused, message));
         }
         self.output.one(&pools, |pools| status_text(pools));
         Ok(())

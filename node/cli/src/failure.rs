@@ -11,7 +11,7 @@ use crate::output::Output;
 #[derive(Debug)]
 pub(crate) enum Failure {
     /// An error of the command line itself, which has not been printed yet.
-    Error(Exit, String),
+    Error(Exit, Box<Message>),
     /// An error of an operation, which has not been printed yet.
     Operation(Box<Error>),
     /// The command has printed its result, and this exit code is part of it.
@@ -27,10 +27,15 @@ struct Report<'a> {
 }
 
 impl Failure {
+    /// Creates an error of the command line itself.
+    pub(crate) fn new(exit: Exit, message: impl Into<Message>) -> Self {
+        Self::Error(exit, Box::new(message.into()))
+    }
+
     /// Returns the exit code and the text of an error, or else the exit code of a verdict.
     pub(crate) fn error(&self) -> Result<(Exit, String), u8> {
         match self {
-            Self::Error(exit, message) => Ok((*exit, message.clone())),
+            Self::Error(exit, message) => Ok((*exit, message.to_string())),
             Self::Operation(error) => Ok((error.kind().into(), error.to_string())),
             Self::Verdict(code) => Err(*code),
         }
@@ -45,9 +50,9 @@ impl Failure {
                 (error.kind().into(), error.to_string(), error.data())
             }
             Self::Error(exit, message) => {
-                let error = Error::new(ErrorKind::Other, "").because(reason_of(exit));
+                let error = Error::new(ErrorKind::Other, &*message).because(reason_of(exit));
                 let lines = Vec::from_iter(message.split('\n').map(shorten));
-                (exit, Message::from(lines.join("\n")).into(), error.data())
+                (exit, lines.join("\n"), error.data())
             }
         };
         // With --json, the error also goes to standard output.
@@ -84,7 +89,7 @@ impl From<Error> for Failure {
 
 impl From<anyhow::Error> for Failure {
     fn from(error: anyhow::Error) -> Self {
-        Self::Error(Exit::Failed, weft_proto::nqn::escape(&format!("{error:#}")))
+        Self::new(Exit::Failed, weft_proto::nqn::escape(&format!("{error:#}")))
     }
 }
 

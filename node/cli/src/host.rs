@@ -101,7 +101,7 @@ impl Session {
             } => match (nqn, proof.chosen()?) {
                 (Some(host), authentication) => self.secure_host(&host, authentication, timeout).await?,
                 (None, Authentication::Secret) => self.secure_this_machine(&connection).await?,
-                (None, _) => return Err(Failure::Error(Exit::Usage, "name the host's NQN".to_owned())),
+                (None, _) => return Err(Failure::new(Exit::Usage, "name the host's NQN")),
             },
             HostCommand::Readmit => {
                 let done = self.client.readmit_hosts().await?;

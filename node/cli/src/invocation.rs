@@ -53,7 +53,7 @@ fn exit_with(error: &clap::Error) -> ! {
         error.exit()
     };
     let json = std::env::args_os().any(|argument| argument == "--json");
-    let failure = Failure::Error(Exit::Usage, problem.trim_end().to_owned());
+    let failure = Failure::new(Exit::Usage, problem.trim_end().to_owned());
     std::process::exit(failure.report(Output { json }, "").into())
 }
 

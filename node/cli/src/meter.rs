@@ -81,7 +81,7 @@ pub(super) async fn watch<T>(transfer: impl AsyncFnOnce(&Meter) -> weft_client::
     };
     match result {
         Some(result) if result.is_ok() || !meter.signal.initialized() => Ok(result?),
-        _ => Err(Failure::Error(
+        _ => Err(Failure::new(
             Exit::Interrupted,
             format!("interrupted by {}", meter.signal.wait().await),
         )),

@@ -9,6 +9,7 @@ use clap::Subcommand;
 use serde_json::json;
 use weft_client::parse::duration;
 use weft_client::{RoleSpec, ScrapeAuthority};
+use weft_message::message;
 use weft_proto::metric::Metric;
 
 use super::exit::Exit;
@@ -76,11 +77,11 @@ impl Session {
         if !map.security.is_open() {
             weft_client::validate::name("credential name", name)?;
             if client.credentials().await?.iter().any(|other| other.name == name) {
-                let message = format!(
+                let message = message!(
                     "the credential {name} exists, and its token cannot be shown again; choose another --name, or run \
                      `weft credential revoke {name}` first"
                 );
-                return Err(Failure::Error(Exit::Refused, message));
+                return Err(Failure::new(Exit::Refused, message));
             }
             // First, so that a failure leaves no credential whose token nobody has.
             store_authority(ca_file, &client.authority_certificate().await?)?;

@@ -22,6 +22,7 @@ use weft_host::format::{self, Finding};
 use weft_host::links::Link;
 use weft_host::superblock::BLOCK_BYTES;
 use weft_host::{Host, Method, Target, check, filesystem, mounts};
+use weft_message::message;
 use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
 use weft_proto::tcp::Digests;
@@ -309,7 +310,7 @@ impl Session {
                 weft_client::Error::refused(format!(
                     "this machine was detached from volume {name}, and its mounted file system may be outdated"
                 ))
-                .with_hint("run `weft volume unmount --force`, which drops what was not synced, and then mount it")
+                .with_hint(message!("run `weft volume unmount --force`, which drops what was not synced, and then mount it"))
             })?;
         }
         let spec = self

@@ -9,6 +9,7 @@ use weft_agent::recover::secrets::GivenSecrets;
 use weft_agent::recover::{self, Site};
 use weft_client::{CredentialStore, FIRST_ADMINISTRATOR, view};
 use weft_incarnation::recovery::{Choices, Finding, Plan, Verdict};
+use weft_message::message;
 use weft_state::secrets::Kind;
 
 use super::exit::Exit;
@@ -66,8 +67,8 @@ fn parse_block_size(text: &str) -> Result<(String, u32), String> {
 impl From<recover::Error> for Failure {
     fn from(error: recover::Error) -> Self {
         match error {
-            recover::Error::Refused(message) => Self::Error(Exit::Refused, message),
-            recover::Error::Unreachable(message) => Self::Error(Exit::Unreachable, message),
+            recover::Error::Refused(message) => Self::new(Exit::Refused, message),
+            recover::Error::Unreachable(message) => Self::new(Exit::Unreachable, message),
             recover::Error::Client(error) => error.into(),
         }
     }
@@ -115,7 +116,7 @@ pub(super) async fn run(
     if !args.dry_run && !args.yes && (output.json || !std::io::stdin().is_terminal()) {
         let message =
             "there is no terminal to ask for confirmation on; add --dry-run to look, or --yes to recover";
-        return Err(Failure::Error(Exit::Usage, message.into()));
+        return Err(Failure::new(Exit::Usage, message));
     }
     let secrets = read_secrets(&args)?;
     let mut bootstrap = super::bootstrap::Secrets::new(client);
@@ -136,7 +137,7 @@ pub(super) async fn run(
                 "the cluster at {working} has a leader and current metadata, so it needs no recovery; a server that has lost \
                  its data directory comes back with `weft join`"
             );
-            return Err(Failure::Error(Exit::Refused, message));
+            return Err(Failure::new(Exit::Refused, message));
         }
     }
     if args.secure || site.was_secure() {
@@ -167,10 +168,7 @@ pub(super) async fn run(
     }
     output.note(&report.text());
     if !args.yes && !confirm() {
-        return Err(Failure::Error(
-            Exit::Refused,
-            "not confirmed; nothing was changed".into(),
-        ));
+        return Err(Failure::new(Exit::Refused, "not confirmed; nothing was changed"));
     }
     let directory = (args.secure || site.was_secure())
         .then(CredentialStore::prepare_directory)
@@ -178,9 +176,9 @@ pub(super) async fn run(
     let name = format!("{}-generation{}.pem", plan.cluster.id, plan.cluster.generation);
     let credential = directory.map(|directory| directory.join(name));
     let resumable = |error: recover::Error| match Failure::from(error).error() {
-        Ok((exit, message)) => Failure::Error(
+        Ok((exit, message)) => Failure::new(
             exit,
-            format!("{message}; no data is lost: run `weft recover` again"),
+            message!("{message}; no data is lost: run `weft recover` again"),
         ),
         Err(code) => Failure::Verdict(code),
     };
@@ -252,7 +250,7 @@ async fn finish_interrupted(
     if wants_security && !site.was_secure() {
         let message = "an interrupted recovery is finished, but it was begun without --secure, so the cluster is open; run \
                        `weft security enable`";
-        return Err(Failure::Error(Exit::Refused, message.into()));
+        return Err(Failure::new(Exit::Refused, message));
     }
     let result = serde_json::json!({ "recovered": true, "joined": joined });
     output.one(&result, |_| {
@@ -276,15 +274,15 @@ fn check_rewound(args: &RecoverArgs, plan: &Plan) -> Result<()> {
                 finding.notes.join("; ")
             };
             let message = format!("--rewind {name} is not possible: {reason}");
-            return Err(Failure::Error(Exit::Refused, message));
+            return Err(Failure::new(Exit::Refused, message));
         }
     }
     Ok(())
 }
 
 fn no_such_volume(name: &str) -> Failure {
-    let message = format!("no volume {name:?} was found on the drives; `weft recover --dry-run` lists them");
-    Failure::Error(Exit::NotFound, message)
+    let message = message!("no volume {name:?} was found on the drives; `weft recover --dry-run` lists them");
+    Failure::new(Exit::NotFound, message)
 }
 
 /// A misspelt name would restore a volume that was to be left out, or give one the wrong block size.

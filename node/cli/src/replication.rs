@@ -257,7 +257,7 @@ impl Session {
             }
             (None, _) => return Ok(info),
         };
-        Err(Failure::Error(Exit::Refused, failure))
+        Err(Failure::new(Exit::Refused, failure))
     }
 
     async fn follow_replication(
@@ -319,7 +319,7 @@ impl Session {
         }
         if !is_confirmed {
             let refused =
-                |reason: &str| Failure::Error(Exit::Refused, format!("{reason}; nothing was changed"));
+                |reason: &str| Failure::new(Exit::Refused, format!("{reason}; nothing was changed"));
             if self.output.json || !std::io::stdin().is_terminal() {
                 return Err(refused("a forced promotion needs --yes where it cannot ask"));
             }

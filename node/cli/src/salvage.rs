@@ -54,9 +54,9 @@ impl Session {
             return Ok(());
         }
         if !obstacles.is_empty() {
-            return Err(Failure::Error(
+            return Err(Failure::new(
                 Exit::Refused,
-                Message::join(obstacles, &"; also, ".into()).into(),
+                Message::join(obstacles, &"; also, ".into()),
             ));
         }
         if !args.yes {
@@ -102,7 +102,7 @@ impl Session {
     }
 
     async fn confirm_salvage(&self, name: &str) -> Result<()> {
-        let refused = |reason: &str| Failure::Error(Exit::Refused, format!("{reason}; nothing was changed"));
+        let refused = |reason: &str| Failure::new(Exit::Refused, format!("{reason}; nothing was changed"));
         if self.output.json || !std::io::stdin().is_terminal() {
             return Err(refused(
                 "a salvage cannot be undone, and needs --yes where it cannot ask",
@@ -110,13 +110,13 @@ impl Session {
         }
         // The wait for the preview has taken over SIGINT, and a thread that reads the terminal cannot be cancelled.
         let mut signals =
-            Signals::listen().map_err(|error| Failure::Error(Exit::Failed, format!("{error:#}")))?;
+            Signals::listen().map_err(|error| Failure::new(Exit::Failed, format!("{error:#}")))?;
         eprint!("This cannot be undone, even if the drives return. Type the volume's name to go on: ");
         let (sender, typed) = tokio::sync::oneshot::channel();
         std::thread::spawn(move || sender.send(std::io::stdin().lines().next()));
         tokio::select! {
             signal = signals.next() => {
-                Err(Failure::Error(Exit::Interrupted, format!("interrupted by {signal}; nothing was changed")))
+                Err(Failure::new(Exit::Interrupted, format!("interrupted by {signal}; nothing was changed")))
             }
             line = typed => match line {
                 Ok(Some(Ok(line))) if line.trim() == name => Ok(()),

@@ -56,7 +56,7 @@ impl Session {
                     let mut named = started.iter().filter(|scrub| volumes.contains(&scrub.volume));
                     if let Some(gone) = named.find(is_gone) {
                         let message = format!("volume {} was deleted during the scrub", gone.volume);
-                        return Err(Failure::Error(Exit::NotFound, message));
+                        return Err(Failure::new(Exit::NotFound, message));
                     }
                     if started.iter().any(|scrub| scrub.already_running) {
                         eprintln!(

@@ -325,8 +325,8 @@ fn chosen(flags: [bool; 3]) -> Kinds {
         .collect()
 }
 
-fn usage(message: impl Into<String>) -> Failure {
-    Failure::Error(Exit::Usage, message.into())
+fn usage(message: impl Into<weft_client::Message>) -> Failure {
+    Failure::new(Exit::Usage, message)
 }
 
 fn looks_like_a_secret(text: &str) -> bool {
@@ -396,7 +396,7 @@ pub(super) fn read_secret(kind: Kind, path: &Path) -> Result<Secret> {
     } else {
         File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes))
     };
-    let failed = |message: String| Failure::Error(Exit::Failed, format!("{name}: {message}"));
+    let failed = |message: String| Failure::new(Exit::Failed, format!("{name}: {message}"));
     read.map_err(|error| failed(format!("cannot read the {kind}: {error}")))?;
     parse_secret(kind, &String::from_utf8_lossy(&bytes)).map_err(|error| failed(error.to_string()))
 }

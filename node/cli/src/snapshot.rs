@@ -3,6 +3,7 @@
 use clap::{Args, Subcommand};
 use serde_json::json;
 use weft_client::{ByteRange, Reference, SnapshotInfo, format_bytes, format_count};
+use weft_message::message;
 use weft_state::labels::Selector;
 
 use weft_state::model::Cause;
@@ -38,7 +39,7 @@ impl HoldName {
     fn split(&self) -> Result<(&str, &str)> {
         self.snapshot
             .split_once('@')
-            .ok_or_else(|| Failure::Error(Exit::Usage, "name the snapshot as VOLUME@SNAPSHOT".to_owned()))
+            .ok_or_else(|| Failure::new(Exit::Usage, "name the snapshot as VOLUME@SNAPSHOT"))
     }
 }
 
@@ -111,9 +112,9 @@ impl SnapshotName {
         let reference = Reference::parse(&self.volume)?;
         match (reference.snapshot, self.name.as_deref()) {
             (Some(name), None) | (None, Some(name)) => Ok((reference.volume, name)),
-            _ => Err(Failure::Error(
+            _ => Err(Failure::new(
                 Exit::Usage,
-                "name the snapshot once: VOLUME NAME, or VOLUME@NAME".to_owned(),
+                "name the snapshot once: VOLUME NAME, or VOLUME@NAME",
             )),
         }
     }
@@ -236,10 +237,10 @@ impl Session {
         } = Reference::parse(&source)?
         else {
             let source = weft_proto::nqn::escape(&source);
-            let message = format!(
+            let message = message!(
                 "a clone is made from VOLUME@SNAPSHOT; take one with `weft snapshot create {source} NAME`"
             );
-            return Err(Failure::Error(Exit::Usage, message));
+            return Err(Failure::new(Exit::Usage, message));
         };
         let mut spec = client.clone_spec(volume, Some(snapshot), &name).await?;
         spec.options.overlay(&new.options());
@@ -295,7 +296,7 @@ impl Session {
             while !progress.done {
                 if progress.is_stopped {
                     let message = format!("another command has cancelled the flattening of volume {name}");
-                    return Err(Failure::Error(Exit::Refused, message));
+                    return Err(Failure::new(Exit::Refused, message));
                 }
                 wait.show(Progress::bytes(progress.remaining_bytes).blocked(progress.blocked));
                 progress = wait

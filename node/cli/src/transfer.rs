@@ -191,9 +191,9 @@ impl Session {
         let is_piped = is_standard_stream(&file) || is_standard_output(&file);
         let file = if is_piped { PathBuf::from("-") } else { file };
         if is_piped && std::io::stdout().is_terminal() {
-            return Err(Failure::Error(
+            return Err(Failure::new(
                 Exit::Usage,
-                "standard output is a terminal; name a file, or use a pipe".to_owned(),
+                "standard output is a terminal; name a file, or use a pipe",
             ));
         }
         let _hold = (!is_piped).then(|| hold(&file, Use::Overwrite)).transpose()?;

@@ -385,7 +385,7 @@ impl Session {
                         .is_some_and(|wanted| *wanted != pool)
                         || change.geometry.is_some_and(|wanted| wanted != progress.ec)
                     {
-                        return Err(Failure::Error(
+                        return Err(Failure::new(
                             Exit::Refused,
                             format!(
                                 "another command has replaced {work}; the volume is in pool {pool}, encoded as {}",

@@ -82,8 +82,7 @@ pub(super) struct Wait {
 
 impl Wait {
     pub(super) fn start(output: Output, work: &str, timeout: Option<Duration>) -> Result<Self> {
-        let signals =
-            Signals::listen().map_err(|error| Failure::Error(Exit::Failed, format!("{error:#}")))?;
+        let signals = Signals::listen().map_err(|error| Failure::new(Exit::Failed, format!("{error:#}")))?;
         let now = Instant::now();
         Ok(Self {
             output,
@@ -130,7 +129,7 @@ impl Wait {
             biased;
             signal = self.signals.next() => {
                 let message = format!("interrupted by {signal}; {} continues in the cluster", self.work);
-                return Err(Failure::Error(Exit::Interrupted, message));
+                return Err(Failure::new(Exit::Interrupted, message));
             }
             () = tokio::time::sleep(left.unwrap_or(Duration::MAX)) => return Err(self.timed_out()),
             result = attempt => result,

@@ -62,7 +62,7 @@ impl Session {
             ManagedCommand::Show { name } => {
                 let adapter = client.adapter(&name).await?;
                 if let Some(error) = adapter.error {
-                    return Err(Failure::Error(Exit::Unreachable, error));
+                    return Err(Failure::new(Exit::Unreachable, error));
                 }
                 output.one(&adapter, details_text);
             }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use weft_adapter::control::{AttachmentStatus, Request};
 use weft_client::ErrorKind;
+use weft_message::message;
 use weft_state::secrets::{Kinds, SecretSet, list};
 
 use super::call;
@@ -28,15 +29,16 @@ impl Session {
     pub(super) async fn secure_adapter(&self, control: &Path, tls: bool) -> Result<()> {
         let adapter = call(control, Request::Status).await?;
         if !adapter.supports_tls {
-            let message = format!(
+            let message = message!(
                 "adapter {} runs an earlier release; run `weft adapter upgrade` first",
                 adapter.name
             );
-            return Err(Failure::Error(Exit::Refused, message));
+            return Err(Failure::new(Exit::Refused, message));
         }
         if self.client.map_without_volumes().await?.security.is_open() {
-            let message = "the cluster is open, so secrets protect nothing; run `weft security enable` first";
-            return Err(Failure::Error(Exit::Refused, message.to_owned()));
+            let message =
+                message!("the cluster is open, so secrets protect nothing; run `weft security enable` first");
+            return Err(Failure::new(Exit::Refused, message));
         }
         let mut rows = Vec::new();
         let mut verdict = Ok(());

@@ -72,7 +72,7 @@ impl Session {
                 drive_check::check_namespace(namespace, permission).await
             }
         };
-        let report = checked.map_err(|error| Failure::Error(Exit::Refused, escape(&format!("{error:#}"))))?;
+        let report = checked.map_err(|error| Failure::new(Exit::Refused, escape(&format!("{error:#}"))))?;
         let (verdict, sentence) = verdict(&report);
         self.output.one(
             &serde_json::json!({ "verdict": verdict, "tests": report.tests }),

@@ -5,6 +5,7 @@ use serde::Serialize;
 use weft_client::{HostProof, HostSpec};
 use weft_host::Host;
 use weft_host::links::Link;
+use weft_message::message;
 use weft_proto::nqn::Nqn;
 use weft_state::secrets::{Holder, SecretChange};
 use weft_state::{ClusterMap, Feature};
@@ -31,14 +32,14 @@ impl Session {
             .map_err(weft_client::Error::from)?;
         if !map.issues_proofs() {
             return Err(weft_client::Error::refused("the cluster is open")
-                .with_hint("run `weft security enable`")
+                .with_hint(message!("run `weft security enable`"))
                 .into());
         }
         let is_here = |local: &String| subsystems(&map).any(|found| host.subnqn(local) == Some(found.subnqn));
         let locals = Vec::from_iter(host.volumes().into_iter().filter(is_here));
         if locals.is_empty() {
             let message = "this machine has no volume of this cluster mounted or mapped; name a host's NQN, or give --state-dir";
-            return Err(Failure::Error(Exit::NotFound, message.to_owned()));
+            return Err(Failure::new(Exit::NotFound, message));
         }
         let exposed = self.rotate_exposed(&map, &host, &locals).await?;
         let (mut secured, mut failures) = (Vec::new(), Vec::new());
@@ -53,7 +54,7 @@ impl Session {
         }
         if !failures.is_empty() {
             let message = format!("these volumes connect as before: {}", failures.join("; "));
-            return Err(Failure::Error(Exit::Refused, message));
+            return Err(Failure::new(Exit::Refused, message));
         }
         for name in exposed {
             self.finish_rotation(&name, &secured).await?;
@@ -96,7 +97,7 @@ impl Session {
                 "{other} is attached to this machine and not connected, so it keeps the former secret; mount, map or \
                  detach it, and repeat this command"
             );
-            return Err(Failure::Error(Exit::Refused, message));
+            return Err(Failure::new(Exit::Refused, message));
         }
         self.client
             .change_secrets(&Holder::Host(name.clone()), SecretChange::FinishRotation)
