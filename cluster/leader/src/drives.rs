@@ -5,7 +5,7 @@
 //! - A drive beyond its error budget is drained, once the pool can do without it.
 //! - An owner that cannot serve loses its volumes to one that can.
 //! - A volume gets a scrub pass in time to finish within the period.
-//! - Schedules and the trash are [due](ClusterMap::due_services) by the [cluster's clocks](crate::time).
+//! - Schedules and the trash are [due](ClusterMap::due_services) by the [cluster's clocks](weft_state::time).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Keeps each node's [`Fitness`](crate::fitness::Fitness) up to date.
+//! Keeps each node's [`Fitness`](weft_state::fitness::Fitness) up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -8,7 +8,7 @@
 //! - The volumes of dead incarnations are spread evenly over the nodes that send heartbeats, in the batch that declares the
 //!   deaths.
 //! - A volume without an owner goes to the target of its move, to its pinned or preferred node, or to the node with the
-//!   fewest volumes. A node that is draining, in maintenance or [unfit](crate::fitness) is chosen only if no other node can
+//!   fewest volumes. A node that is draining, in maintenance or [unfit](weft_state::fitness) is chosen only if no other node can
 //!   serve.
 //!
 //! A decision is an ordinary command, and is checked again when it is applied. A wrong decision costs time but never data,

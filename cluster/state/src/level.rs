@@ -2,7 +2,7 @@
 //!
 //! Every command, field, format and rule of `apply` belongs to a level, and is used only once the cluster has reached that
 //! level. Below that level a newer release therefore behaves exactly like the older release, also when replaying a log. Only
-//! [`Command::RaiseLevel`] raises the level, and the level never falls. Agents serve from [`Level::FLOOR`] on.
+//! [`crate::Command::RaiseLevel`] raises the level, and the level never falls. Agents serve from [`Level::FLOOR`] on.
 //! `docs/design/upgrades.md` has the rules for adding a level.
 
 use std::fmt;

@@ -38,7 +38,7 @@ pub enum DriveCommand {
         /// The new end, in MiB. A lower one changes nothing.
         end_mib: u32,
     },
-    /// Records a write mark that is durable on the drive. Replies [`Reply::WriteMark`].
+    /// Records a write mark that is durable on the drive. Replies [`crate::Reply::WriteMark`].
     RecordWriteMark {
         /// The drive.
         drive: DriveId,
@@ -53,7 +53,7 @@ pub enum DriveCommand {
         at: u64,
     },
     /// Asks whether a takeover may trust what it has found without some drives. Changes nothing, and replies
-    /// [`Reply::AwaitedBand`].
+    /// [`crate::Reply::AwaitedBand`].
     CheckRecovery {
         /// The volume that is being recovered.
         volume: VolumeId,
@@ -96,7 +96,7 @@ pub enum DriveCommand {
     FinishDeallocation {
         /// Who has deallocated them.
         by: IncarnationId,
-        /// As in [`Reply::Deallocation`].
+        /// As in [`crate::Reply::Deallocation`].
         chunks: Vec<QuarantinedChunk>,
     },
 }
@@ -169,7 +169,7 @@ pub enum HealCommand {
     ReleaseQuarantine {
         /// The writer.
         incarnation: IncarnationId,
-        /// The chunks, as [`ClusterState::quarantined`] listed them before the proof.
+        /// The chunks, as [`crate::ClusterState::quarantined`] listed them before the proof.
         chunks: Vec<QuarantinedChunk>,
     },
 }
@@ -196,9 +196,9 @@ pub struct Deallocation {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum ScanSetCommand {
-    /// Asks for a new set, after [`Refusal::AwaitsScanSet`].
+    /// Asks for a new set, after [`crate::Refusal::AwaitsScanSet`].
     Request { drive: DriveId, needed_mib: u64 },
-    /// Makes a set with `spare_mib` of free space for each chunk size. Replies [`Reply::ScanSet`].
+    /// Makes a set with `spare_mib` of free space for each chunk size. Replies [`crate::Reply::ScanSet`].
     Prepare { drive: DriveId, spare_mib: u64 },
     /// States which set the drive has, or 0. If that is not the expected one, grants wait for a new one.
     Confirm { drive: DriveId, number: u64 },

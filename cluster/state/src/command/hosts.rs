@@ -20,7 +20,7 @@ pub enum HostCommand {
         volume: VolumeId,
         host: Nqn,
         secrets: SecretSet,
-        /// As in [`Command::AllowHost`].
+        /// As in [`crate::Command::AllowHost`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         shared: Option<bool>,
     },
@@ -62,7 +62,7 @@ pub enum ProofCommand {
         proof: Proof,
         /// The name of the sender's credential, if the sender is a volume operator. The leader sets it.
         operator: Option<String>,
-        /// As in [`Command::AllowHost`].
+        /// As in [`crate::Command::AllowHost`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         shared: Option<bool>,
     },
@@ -144,7 +144,7 @@ pub enum SecretChange {
         secrets: SecretSet,
         /// Whether they may replace others, which become invalid at once. That also ends a rotation.
         replace: bool,
-        /// A new [`Requirement::dh_group`].
+        /// A new [`crate::secrets::Requirement::dh_group`].
         dh_group: Option<u8>,
     },
     /// Replaces secrets, and keeps the former ones valid.

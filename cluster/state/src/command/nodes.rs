@@ -27,7 +27,7 @@ pub struct NewNode {
     pub max_level: Level,
 }
 
-/// A change of a node's [`Fitness`].
+/// A change of a node's [`crate::fitness::Fitness`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the names of the fields say it all")]
 pub enum FitnessCommand {
@@ -62,7 +62,7 @@ pub enum ShutdownCommand {
     Begin,
     /// Ends the shutdown.
     Resume {
-        /// The leader names the [`Shutdown::first_incarnation`] that it has decided on. An operator names none.
+        /// The leader names the [`crate::shutdown::Shutdown::first_incarnation`] that it has decided on. An operator names none.
         decided_on: Option<IncarnationId>,
     },
 }

@@ -73,7 +73,7 @@ pub enum PlacementCommand {
     CreatePool {
         /// The pool.
         new: NewPool,
-        /// As [`Pool::shards_per_domain`].
+        /// As [`crate::map::Pool::shards_per_domain`].
         shards_per_domain: u8,
     },
     /// Creates a pool whose default geometry follows the number of servers.
@@ -82,9 +82,9 @@ pub enum PlacementCommand {
     SetRule {
         /// The pool.
         pool: PoolId,
-        /// The new [`Pool::domain`], if it changes.
+        /// The new [`crate::map::Pool::domain`], if it changes.
         domain: Option<DomainLevel>,
-        /// The new [`Pool::shards_per_domain`], if it changes.
+        /// The new [`crate::map::Pool::shards_per_domain`], if it changes.
         shards_per_domain: Option<u8>,
     },
     /// Makes a node a witness, or an ordinary node again.
@@ -94,7 +94,7 @@ pub enum PlacementCommand {
         /// Whether it is to be a witness.
         witness: bool,
     },
-    /// Clears [`Pool::may_exceed_limit`], if that is true of no band any more. The leader proposes it.
+    /// Clears [`crate::map::Pool::may_exceed_limit`], if that is true of no band any more. The leader proposes it.
     FinishSeparation {
         /// The pool.
         pool: PoolId,
@@ -110,9 +110,9 @@ pub enum TierCommand {
     CreatePool {
         /// The pool.
         new: NewPool,
-        /// As [`Pool::shards_per_domain`].
+        /// As [`crate::map::Pool::shards_per_domain`].
         shards_per_domain: u8,
-        /// As [`Pool::fast_pool`].
+        /// As [`crate::map::Pool::fast_pool`].
         fast_pool: Option<FastPool>,
     },
     /// Changes the classes of a pool, if its volumes still fit. Their owners then move the data on other drives.
@@ -126,7 +126,7 @@ pub enum TierCommand {
     SetFastPool {
         /// The pool.
         pool: PoolId,
-        /// As [`Pool::fast_pool`].
+        /// As [`crate::map::Pool::fast_pool`].
         fast_pool: Option<FastPool>,
     },
     /// Moves a volume to another pool, if that has room.
@@ -152,9 +152,9 @@ pub enum TierCommand {
     reason = "fields are documented where their names do not say it all"
 )]
 pub enum SpaceCommand {
-    /// Sets [`Pool::quota_bytes`]. A quota below the stored data deletes nothing.
+    /// Sets [`crate::map::Pool::quota_bytes`]. A quota below the stored data deletes nothing.
     SetQuota { pool: PoolId, bytes: u64 },
-    /// Sets [`Pool::rebuild_room`].
+    /// Sets [`crate::map::Pool::rebuild_room`].
     SetRebuildRoom { pool: PoolId, room: RebuildRoom },
     /// Records whether hosts wait for bands. The leader proposes it.
     SetStall { pool: PoolId, stall: Stall },

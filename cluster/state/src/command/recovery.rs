@@ -23,7 +23,7 @@ use crate::model::record::Services;
 /// The commands of this module. The restoring ones are accepted only by a new generation in which no agent has started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecoveryCommand {
-    /// Compares the marks that an agent has read from drives with the grants on record. Replies [`Reply::Unchanged`] if
+    /// Compares the marks that an agent has read from drives with the grants on record. Replies [`crate::Reply::Unchanged`] if
     /// the state knows of all of them.
     CheckMarks(BTreeMap<DriveId, GrantMark>),
     /// Restores nodes, drives and pools.
@@ -284,7 +284,7 @@ pub enum SalvageCommand {
     Preview {
         /// The volume.
         volume: VolumeId,
-        /// The request's number: one more than [`SalvageState::requests`]. With any other number the command changes
+        /// The request's number: one more than [`crate::salvage::SalvageState::requests`]. With any other number the command changes
         /// nothing.
         number: u64,
     },

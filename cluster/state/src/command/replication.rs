@@ -27,7 +27,7 @@ pub struct NewReplica {
     pub every_seconds: u64,
 }
 
-/// The values of a [`Plan`](super::Plan) to change.
+/// The values of a [`Plan`](crate::services::replication::Plan) to change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "as in `Plan`")]
 pub struct PlanChange {
@@ -71,7 +71,7 @@ pub enum Outcome {
     reason = "fields are documented where their names do not say it all"
 )]
 pub enum ReplicationCommand {
-    /// Adds a replica to a group that has no peer yet. Replies [`Reply::Volume`].
+    /// Adds a replica to a group that has no peer yet. Replies [`crate::Reply::Volume`].
     Add(Box<NewReplica>),
     /// Changes the settings of a group.
     Set { group: String, change: PlanChange },
@@ -109,7 +109,7 @@ pub enum ReplicationCommand {
     /// The runner starts or resumes a cycle, and grows each replica to the given size.
     Begin {
         group: String,
-        /// The group's term and [last writer](super::Replica::last_writer) when the runner decided, so that a delayed copy of
+        /// The group's term and [last writer](crate::services::replication::Replica::last_writer) when the runner decided, so that a delayed copy of
         /// the command is refused.
         follows: (u64, u64),
         /// The progress in these cycles is ignored.

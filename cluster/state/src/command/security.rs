@@ -181,7 +181,7 @@ pub enum SecurityCommand {
         /// The phase.
         phase: Phase,
     },
-    /// Adds a node by a token, or replaces the key of a node that is down. Replies [`Reply::Node`].
+    /// Adds a node by a token, or replaces the key of a node that is down. Replies [`crate::Reply::Node`].
     Join {
         /// The join token's public key. The node has proved that it has the private key.
         token: PublicKey,
@@ -237,13 +237,13 @@ pub enum SecurityCommand {
     SetNodeLifetime(u64),
     /// Records that all programs have the certificate of the authority that signs now. Level 7.
     ConfirmPrograms,
-    /// Sets [`TrustList::has_private_metrics`]. Level 9.
+    /// Sets [`crate::security::TrustList::has_private_metrics`]. Level 9.
     SetPrivateMetrics(bool),
     /// Sets the IP addresses and host names in a node's certificate. Level 9.
     SetAddresses {
         /// The node.
         node: NodeId,
-        /// At most [`ADDRESSES_MAX`].
+        /// At most [`crate::security::ADDRESSES_MAX`].
         addresses: BTreeSet<String>,
     },
     /// Replaces the volumes of a second site's credential. Level 8.

@@ -74,7 +74,7 @@ pub enum ServiceCommand {
         every_seconds: u64,
         keep: u32,
     },
-    /// Adds a volume that starts with the contents of a snapshot. Replies [`Reply::Volume`].
+    /// Adds a volume that starts with the contents of a snapshot. Replies [`crate::Reply::Volume`].
     Clone {
         volume: VolumeId,
         snapshot: SnapshotId,
@@ -82,7 +82,7 @@ pub enum ServiceCommand {
         /// The clone's own key. Required if the snapshot is encrypted.
         key: Option<WrappedKey>,
     },
-    /// Adds an encrypted volume. Replies [`Reply::Volume`].
+    /// Adds an encrypted volume. Replies [`crate::Reply::Volume`].
     CreateEncrypted { new: Box<NewVolume>, key: WrappedKey },
     /// Makes all owners wrap their volumes' keys with this cluster key.
     SetClusterKey { id: String },
@@ -311,7 +311,7 @@ impl HoldCommand {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "as in `Filling`")]
 pub enum FillCommand {
-    /// Adds the volume under `temporary_name`. Replies [`Reply::Volume`].
+    /// Adds the volume under `temporary_name`. Replies [`crate::Reply::Volume`].
     Begin {
         new: Box<NewVolume>,
         key: Option<WrappedKey>,
@@ -464,7 +464,7 @@ pub enum DedupCommand {
         /// The UUID of the snapshot, which the owner generates.
         uuid: [u8; 16],
     },
-    /// A member's owner holds one more snapshot. `serial` is one above that of the [`Sharing`] that it has seen.
+    /// A member's owner holds one more snapshot. `serial` is one above that of the [`crate::services::Sharing`] that it has seen.
     Hold {
         volume: VolumeId,
         epoch: Epoch,
@@ -494,7 +494,7 @@ pub enum DedupCommand {
     },
     /// Deletes the snapshots of a store that are no longer needed, or the store itself. The leader proposes it.
     Collect { store: VolumeId },
-    /// Sets [`Store::is_sound`], and from level 8 on records what the store's bands survive. The leader proposes it.
+    /// Sets [`crate::services::Store::is_sound`], and from level 8 on records what the store's bands survive. The leader proposes it.
     SetSound { store: VolumeId, is_sound: bool },
 }
 

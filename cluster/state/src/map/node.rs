@@ -61,7 +61,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Returns the node's default slot among a volume's [`NODES_MAX`] slots, from 0. [`Volume::slots`] may override it.
+    /// Returns the node's default slot among a volume's [`NODES_MAX`] slots, from 0. [`crate::map::Volume::slots`] may override it.
     #[must_use]
     pub fn place(id: NodeId) -> u16 {
         u16::try_from(id.0 % u32::from(NODES_MAX)).expect("less than a u16")

@@ -9,10 +9,10 @@ use crate::replay::OldFeature;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoredOptions {
-    /// [`VolumeOptions::no_flatten`]. Level 8.
+    /// [`crate::settings::VolumeOptions::no_flatten`]. Level 8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub no_flatten: Option<bool>,
-    /// [`VolumeOptions::guarantee`]. Level 9.
+    /// [`crate::settings::VolumeOptions::guarantee`]. Level 9.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub guarantee: Option<bool>,
 }

@@ -90,7 +90,7 @@ pub struct Loss {
     pub recent_writes_may_be_missing: bool,
     /// Bands with more than m lost columns that have not been emptied and freed yet.
     pub dead_bands: u64,
-    /// In a [`SalvageCommand::RecordLoss`], the snapshots in which the owner has found lost blocks. With `None` every
+    /// In a [`crate::salvage::SalvageCommand::RecordLoss`], the snapshots in which the owner has found lost blocks. With `None` every
     /// snapshot is marked, although the newest may be intact. The state does not keep this field. Level 8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub damaged_snapshots: Option<BTreeSet<SnapshotId>>,

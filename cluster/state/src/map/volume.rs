@@ -35,7 +35,7 @@ pub struct Volume {
     pub allowed_hosts: BTreeSet<Nqn>,
     /// The nodes that present the volume.
     pub presentation: Presentation,
-    /// The slots of the presenting nodes whose [default slot](Node::place) was taken. Level 6.
+    /// The slots of the presenting nodes whose [default slot](crate::map::Node::place) was taken. Level 6.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub slots: BTreeMap<NodeId, u16>,
     /// The layer that takes new writes.

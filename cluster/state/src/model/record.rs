@@ -384,7 +384,7 @@ impl Sharing {
         self.store
     }
 
-    /// Returns the held snapshots of stores. [`ClusterMap::all_sources`] has all volumes that hold the volume's bytes.
+    /// Returns the held snapshots of stores. [`crate::ClusterMap::all_sources`] has all volumes that hold the volume's bytes.
     pub fn held_snapshots(&self) -> impl Iterator<Item = &Base> {
         self.holds.iter()
     }

@@ -131,7 +131,7 @@ pub struct Held {
     pub current: SecretSet,
     /// Those that a rotation is replacing.
     pub previous: SecretSet,
-    /// As in [`SecretStatus::version`].
+    /// As in [`crate::secrets::SecretStatus::version`].
     pub version: MapVersion,
 }
 

@@ -1,6 +1,6 @@
 //! The committed uptime, and the periods that run by it.
 //!
-//! The committed value lags, so a period starts only with the next [`Command::Tick`]. That also starts the periods which an
+//! The committed value lags, so a period starts only with the next [`crate::Command::Tick`]. That also starts the periods which an
 //! upgrade or a recovery finds.
 
 use std::collections::BTreeMap;
