@@ -133,7 +133,7 @@ impl ClusterMap {
         })
     }
 
-    /// Does [`Self::shortage_of_zones`] for the present volumes, if `pool` is zoned and has some.
+    /// Does `shortage_of_zones` for the present volumes, if `pool` is zoned and has some.
     pub fn zone_shortage(&self, pool: &Pool) -> Option<String> {
         (pool.is_zoned && self.users_of(pool).next().is_some())
             .then(|| self.shortage_of_zones(pool, &Vec::from_iter(self.zoned_geometries(None))))?

@@ -160,7 +160,7 @@ impl ClusterState {
         aside_mib == 0 || ledger.has_room(usage.live_bytes, FILL_GUARANTEED, aside_mib)
     }
 
-    /// Whether `command` is anything but a snapshot that [`Self::check_guarantees_for_snapshot`] would refuse.
+    /// Whether `command` is anything but a snapshot that `check_guarantees_for_snapshot` would refuse.
     pub fn keeps_guarantees(&self, command: &Command) -> bool {
         let Command::Service(ServiceCommand::CreateSnapshot(new)) = command else {
             return true;
