@@ -267,7 +267,7 @@ async fn a_wrong_key_or_place_is_refused() {
     let (directory, location, _) = repository(&[key(1)]).await;
     for keys in [vec![], vec![key(2)]] {
         let error = Repository::open_or_create(&location, &keys).await.err().unwrap();
-        assert!(error.to_string().contains(key(1).id()), "{error}");
+        weft_message::assert_says!(error, key(1).id());
     }
     assert!(Repository::open(&location, &[key(2), key(1)]).await.is_ok());
     let parent = Location::Directory(directory.path().into());

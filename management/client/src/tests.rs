@@ -103,6 +103,12 @@ fn owner(volume: Option<Value>) -> Owners {
 fn status_has_the_released_json() {
     let status = status();
     let space = &status.pools[&PoolId(1)];
+    let shown = ClusterStatus::new(&map(), &status, &Owners::default(), &health(json!({})));
+    let too_few_domains = shown.pools[0].too_few_domains.as_ref().unwrap();
+    weft_message::assert_says!(
+        too_few_domains,
+        "^a 4+2 volume needs 6 servers with drives, and there are 1: add some$"
+    );
     let pool = json!({
         "name": "default", "ec": "4+2", "domain": "node", "domains": 3, "domains_needed": 6, "raw_bytes": 8 << 20,
         "free_bytes": 4 << 20, "free_in_reach_bytes": 2 << 20, "quarantined_bytes": 1 << 20,
@@ -111,9 +117,8 @@ fn status_has_the_released_json() {
         "stored_bytes": null, "capacity_ec": "4+2",
         "reserved_bytes": space.reserve_mib() << 20, "usable_bytes": space.usable_bytes(),
         "outage_bytes": null, "worst_outage_bytes": null, "quota_bytes": null, "rebuild_room_bytes": null,
-        "too_few_domains": "a 4+2 volume needs 6 servers with drives, and there are 1: add some",
+        "too_few_domains": too_few_domains,
     });
-    let shown = ClusterStatus::new(&map(), &status, &Owners::default(), &health(json!({})));
     assert_eq!(
         to_json(&shown),
         json!({
