@@ -323,17 +323,17 @@ def test_the_verdict_shortens_uuids_and_keeps_the_text_of_details(cluster, page)
     page.goto("http://127.0.1.1:8420/")
     claim = "pvc-0abdf48e-8951-572c-9176-397f800b77c7"
     checks = [
-        ("volume_lost", "error", f"lost: {claim} (missing d1, d2), db (<b>x</b> (a), b)", [claim, "db"], 2),
-        ("volume_degraded", "warning", f"degraded: {claim} (1 to spare), db (1 to spare) and 7 more", [claim, "db"], 9),
-        ("drive_failed", "warning", "failed: d1, d10", ["d1", "d10"], 2),
-        ("of_a_later_release", "warning", "new: x", ["x"], 1),
-        ("drive_drained", "note", "in other words", ["d3"], 1),
+        ("volume_lost", "error", "lost", [claim, "db"], ["missing d1, d2", "<b>x</b> (a), b"], 2),
+        ("volume_degraded", "warning", "degraded", [claim, "db"], ["1 to spare"] * 2, 9),
+        ("drive_failed", "warning", "failed", ["d1", "d10"], ["", ""], 2),
+        ("of_a_later_release", "warning", "new: x", ["x"], [""], 1),
+        ("drive_drained", "note", "in other words", ["d3"], [], 1),
     ]
     findings = page.evaluate(
         """async (checks) => {
             const { verdict } = await import("/console/health.js");
-            const check = ([code, severity, message, subjects, count]) =>
-                ({ code, severity, message, subjects, count });
+            const check = ([code, severity, summary, subjects, details, count]) =>
+                ({ code, severity, message: summary, summary, subjects, details, count });
             const findings = [...verdict({ status: "error", checks: checks.map(check) }).querySelectorAll(".finding")];
             return findings.map((finding) => [finding.children[1].textContent, finding.querySelector("a")?.hash ?? ""]);
         }""",
@@ -363,7 +363,7 @@ def test_the_verdict_shows_each_cause_once_with_its_consequences_and_one_action(
             const { verdict } = await import("/console/health.js");
             const check = ([code, severity, name, causes]) => ({
                 code, severity, message: `${code}: ${name}`, action: `fix ${name}`, subjects: [name], count: 1,
-                ...causes,
+                summary: code, details: [""], advice: [], ...causes,
             });
             const findings = [...verdict({ status: "error", checks: checks.map(check) }).querySelectorAll(".finding")];
             return findings.map((finding) => [
