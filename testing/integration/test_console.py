@@ -491,7 +491,7 @@ def test_a_volume_shows_its_protection_and_the_gaps(cluster: Cluster, page: Page
     # Replies that this cluster does not give: damage, markup in a message, and an older leader's lack of a verdict.
     info = cluster.weft("volume", "show", "db")["info"] | {"encrypted": True}
     gap = {"cause": "plain_base", "state": "no_room", "at_risk": True, "remaining_bytes": 1 << 30}
-    info["protection"] |= {"damaged": True, "gaps": [gap | {"message": HOSTILE, "action": HOSTILE}]}
+    info["protection"] |= {"damaged": True, "gaps": [gap | {"message": HOSTILE, "action": HOSTILE, "advice": []}]}
 
     def reply(route: Route) -> None:
         route.fulfill(json=info)
