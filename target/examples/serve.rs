@@ -46,13 +46,16 @@ async fn example(address: SocketAddr) -> Result<(), Box<dyn Error>> {
     )?;
     let listener = TcpListener::bind(address).await?;
     let address = listener.local_addr()?;
-    registry.set_discovery(vec![DiscoveryRecord {
-        transport: weft_proto::fabrics::TransportType::Tcp,
-        subnqn: subnqn.clone(),
-        address,
-        portid: 1,
-        hosts: AllowedHosts::Any,
-    }]);
+    registry.set_discovery([(
+        0,
+        vec![DiscoveryRecord {
+            transport: weft_proto::fabrics::TransportType::Tcp,
+            subnqn: subnqn.clone(),
+            address,
+            portid: 1,
+            hosts: AllowedHosts::Any,
+        }],
+    )]);
     println!(
         "nvme connect -t tcp -a {} -s {} -n {subnqn}",
         address.ip(),

@@ -193,7 +193,8 @@ pub struct Registry {
 #[derive(Default)]
 struct Discovery {
     genctr: u64,
-    records: Vec<DiscoveryRecord>,
+    /// The log lists the groups in the order of their keys. None is empty.
+    groups: BTreeMap<u64, Vec<DiscoveryRecord>>,
     first_ports: BTreeMap<Nqn, u16>,
 }
 
@@ -475,16 +476,28 @@ impl Registry {
         Ok(())
     }
 
-    /// Replaces the discovery log, and notifies the hosts of the discovery subsystem if the log changes.
-    pub fn set_discovery(&self, records: Vec<DiscoveryRecord>) {
+    /// Replaces some groups of records in the discovery log, and notifies the hosts of the discovery subsystem if the log
+    /// changes. The caller chooses the groups' keys, and keeps the records of a subsystem in one group.
+    pub fn set_discovery(&self, groups: impl IntoIterator<Item = (u64, Vec<DiscoveryRecord>)>) {
         {
-            let mut discovery = self.discovery.borrow_mut();
-            if discovery.records == records {
+            let discovery = &mut *self.discovery.borrow_mut();
+            let mut has_changed = false;
+            for (key, records) in groups {
+                let former = discovery.groups.remove(&key).unwrap_or_default();
+                if former != records {
+                    has_changed = true;
+                    let listed = BTreeSet::from_iter(records.iter().map(|record| &record.subnqn));
+                    for gone in former.iter().filter(|record| !listed.contains(&record.subnqn)) {
+                        discovery.first_ports.remove(&gone.subnqn);
+                    }
+                }
+                if !records.is_empty() {
+                    discovery.groups.insert(key, records);
+                }
+            }
+            if !has_changed {
                 return;
             }
-            let listed = BTreeSet::from_iter(records.iter().map(|record| &record.subnqn));
-            discovery.first_ports.retain(|subnqn, _| listed.contains(subnqn));
-            discovery.records = records;
             discovery.genctr += 1;
         }
         for controller in self.all_controllers() {
@@ -531,8 +544,9 @@ impl Registry {
     pub(crate) fn discovery_log(&self, hostnqn: &Nqn, kib: Range<usize>) -> Option<Vec<u8>> {
         let discovery = self.discovery.borrow();
         let shown = discovery
-            .records
-            .iter()
+            .groups
+            .values()
+            .flatten()
             .filter(|record| record.hosts.contains(hostnqn));
         let requires_tls = self
             .authenticator()

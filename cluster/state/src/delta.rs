@@ -10,7 +10,7 @@ use weft_proto::id::{DriveId, IncarnationId, MapVersion, NodeId, VolumeId};
 
 use crate::ClusterMap;
 use crate::map::hosts::{Holder, HostRecord, ManagedAdapter, SecretStatus};
-use crate::map::{Drive, Incarnation, Node, Volume};
+use crate::map::{Drive, Incarnation, Node, Trail, Volume};
 use crate::state::journal::differing;
 
 pub use crate::state::journal::Changed;
@@ -84,6 +84,7 @@ impl ClusterMap {
             uptime: self.uptime,
             scan_sets_due: self.scan_sets_due.clone(),
             deallocating_generation: self.deallocating_generation,
+            trail: Trail::default(),
         }
     }
 
@@ -115,11 +116,12 @@ impl ClusterMap {
             && (&self.nodes, &self.incarnations, &self.drives, &self.secrets)
                 == (&newer.nodes, &newer.incarnations, &newer.drives, &newer.secrets)
             && self.hosts == newer.hosts;
-        is_rest_equal.then(|| {
-            differing(&self.volumes, &newer.volumes)
-                .into_iter()
-                .copied()
-                .collect()
+        is_rest_equal.then(|| match newer.trail.volumes_since(&self.trail) {
+            Some(mut volumes) => {
+                volumes.retain(|id| self.volumes.get(id) != newer.volumes.get(id));
+                volumes
+            }
+            None => BTreeSet::from_iter(differing(&self.volumes, &newer.volumes).into_iter().copied()),
         })
     }
 }
@@ -256,6 +258,10 @@ impl MapVersions {
         if from != have || to <= have {
             return Err(Gap { have, from, to });
         }
+        let trail = self
+            .current
+            .trail
+            .followed_by(delta.volumes.iter().map(|(id, _)| *id));
         self.recent_entries += delta.volume_entries();
         self.recent.push_back(Arc::new(delta));
         while (self.recent.len() > RECENT_MAX
@@ -275,6 +281,7 @@ impl MapVersions {
         for delta in self.since(next.version).into_iter().flatten() {
             delta.apply(Arc::make_mut(&mut next));
         }
+        Arc::make_mut(&mut next).trail = trail;
         if self.spares.len() == SPARES_MAX {
             self.spares.pop_front();
         }
@@ -323,6 +330,40 @@ mod tests {
         }
         assert!(held.iter().all(|(shared, then)| **shared == *then));
         assert_eq!(addresses.len(), 2);
+    }
+
+    #[test]
+    fn the_trail_names_the_volumes_that_a_comparison_finds() {
+        let (mut cluster, volume, _) = Checked::serving();
+        let mut versions = MapVersions::new(Arc::new(cluster.state.map.clone()));
+        let (mut maps, name) = (Vec::new(), cluster.state.map.volumes[&volume].name.clone());
+        for round in 0..70 {
+            let size_bytes = cluster.state.map.volumes[&volume].size_bytes + 4096;
+            let command = match round {
+                68 => Command::RenameVolume {
+                    volume,
+                    name: "other".into(),
+                },
+                69 => Command::RenameVolume {
+                    volume,
+                    name: name.clone(),
+                },
+                _ => Command::ResizeVolume { volume, size_bytes },
+            };
+            let delta = step(&mut cluster, &versions, command);
+            maps.push(versions.advance(delta).unwrap());
+        }
+        let latest = &maps[69];
+        for (index, former) in maps.iter().enumerate() {
+            assert_eq!(latest.trail.volumes_since(&former.trail).is_some(), index >= 6);
+            let expected = BTreeSet::from_iter((![67, 69].contains(&index)).then_some(volume));
+            assert_eq!(former.changed_volumes(latest), Some(expected), "{index}");
+        }
+        // Another view of the same version may have other volumes.
+        let mut view = ClusterMap::clone(latest);
+        view.volumes.clear();
+        assert_eq!(view.changed_volumes(latest), Some([volume].into()));
+        assert_eq!(latest.changed_volumes(&view), Some([volume].into()));
     }
 
     #[test]

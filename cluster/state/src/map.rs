@@ -19,6 +19,7 @@ pub(crate) mod schedules;
 pub(crate) mod scrub;
 pub(crate) mod security;
 pub(crate) mod services;
+mod trail;
 pub(crate) mod volume;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,6 +45,7 @@ pub use cluster::{Cluster, Settings};
 pub use drive::{Drive, DriveCondition, DriveHome, DriveState, Origin, Registration};
 pub use node::{Incarnation, IncarnationState, Node, NodeState, host_part, member, node_of};
 pub use pool::Pool;
+pub use trail::Trail;
 pub use volume::{Owner, Phase, Presentation, Volume};
 pub use weft_placement::{Domain, DomainLevel, DriveClass, Home};
 
@@ -129,6 +131,9 @@ pub struct ClusterMap {
     /// The node that runs the replications from each peer, by the peer's name. Level 8.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub peers: BTreeMap<String, NodeId>,
+    /// How this copy of the map has come about. It is not stored, sent, copied or compared.
+    #[serde(skip)]
+    pub trail: Trail,
 }
 
 impl Default for ClusterMap {
@@ -155,6 +160,7 @@ impl Default for ClusterMap {
             uptime: 0,
             scan_sets_due: BTreeSet::new(),
             deallocating_generation: 0,
+            trail: Trail::default(),
             former_cluster_key: None,
             repositories: BTreeMap::new(),
             requires_host_secrets: false,

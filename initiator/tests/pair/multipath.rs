@@ -270,11 +270,14 @@ fn discovery_shows_a_host_its_paths() {
             hosts,
         };
         let second = "[::1]:4421";
-        node.registry.set_discovery(vec![
-            record(1, &node.address.to_string(), AllowedHosts::Any),
-            record(2, second, AllowedHosts::List([host(1).hostnqn].into())),
-            record(3, "10.0.0.1:4420", AllowedHosts::List([host(2).hostnqn].into())),
-        ]);
+        node.registry.set_discovery([(
+            0,
+            vec![
+                record(1, &node.address.to_string(), AllowedHosts::Any),
+                record(2, second, AllowedHosts::List([host(1).hostnqn].into())),
+                record(3, "10.0.0.1:4420", AllowedHosts::List([host(2).hostnqn].into())),
+            ],
+        )]);
         let entries = discover(node.address, host(1)).await.unwrap();
         let shown: Vec<_> = entries
             .iter()

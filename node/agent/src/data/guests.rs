@@ -293,9 +293,16 @@ impl Guests {
     pub(crate) fn follow_map(&self) -> bool {
         let map = self.presented.map.borrow();
         let mut changed = false;
+        let mut guests = self.guests.borrow_mut();
+        let mut volumes = BTreeMap::new();
+        for volume in map.volumes.values().take_while(|_| !guests.is_empty()) {
+            if guests.contains_key(&volume.uuid) {
+                volumes.entry(volume.uuid).or_insert(volume);
+            }
+        }
         // Dropping a guest stops its task, which removes the socket.
-        self.guests.borrow_mut().retain(|uuid, guest| {
-            let Some(volume) = map.volumes.values().find(|volume| volume.uuid == *uuid) else {
+        guests.retain(|uuid, guest| {
+            let Some(volume) = volumes.get(uuid) else {
                 tracing::info!(volume = guest.volume, "volume deleted; guest detached");
                 changed = true;
                 return false;

@@ -311,42 +311,38 @@ impl Presenter {
         gauge!(LEASE_LOST_VOLUMES).set(lease_lost as f64);
     }
 
-    /// Applies a cluster map to the subsystems and the discovery log.
-    pub(crate) fn follow(&self, map: &ClusterMap) {
+    /// Applies a cluster map that follows the `former` one to the subsystems and the discovery log.
+    pub(crate) fn follow(&self, former: &ClusterMap, map: &ClusterMap) {
         self.follow_nodes(map);
         self.withdrawn.follow(map);
-        let mut volumes = BTreeSet::from_iter(map.volumes.keys().copied());
+        let mut volumes = BTreeSet::from_iter(map.volumes.keys().chain(former.volumes.keys()).copied());
         volumes.extend(self.volumes.borrow().keys());
         volumes.extend(self.opening.borrow().iter());
-        self.update_volumes(map, &volumes);
-        self.follow_snapshots(map);
-        self.update_discovery(map);
-        self.list_owners_first(map.volumes.values());
+        self.follow_volumes(former, map, &volumes);
     }
 
     /// Does the same for a map that differs from the `former` one only in these `volumes`.
     pub(crate) fn follow_volumes(&self, former: &ClusterMap, map: &ClusterMap, volumes: &BTreeSet<VolumeId>) {
-        fn listed(volume: &Volume) -> Option<impl PartialEq> {
-            let (hosts, snapshots) = (&volume.allowed_hosts, &volume.services.snapshots);
-            (!hosts.is_empty() || !snapshots.is_empty()).then_some((
-                &volume.subnqn,
-                hosts,
-                &volume.presentation,
-                snapshots,
-            ))
-        }
         self.update_volumes(map, volumes);
-        let versions = || {
-            volumes
-                .iter()
-                .map(|id| [former, map].map(|map| map.volumes.get(id)))
-        };
-        let mut services = versions().flatten().flatten().map(|volume| &volume.services);
-        if services.any(|services| services.bases().next().is_some() || !services.snapshots.is_empty()) {
-            self.follow_snapshots(map);
-        }
-        if versions().any(|[old, new]| old.and_then(listed) != new.and_then(listed)) {
-            self.update_discovery(map);
+        let versions = volumes
+            .iter()
+            .flat_map(|id| [former, map].map(|map| map.volumes.get(id)));
+        let bases = versions.flatten().flat_map(|volume| volume.services.bases());
+        self.follow_snapshots(
+            map,
+            &bases
+                .map(|base| base.volume)
+                .chain(volumes.iter().copied())
+                .collect(),
+        );
+        if self.thread.index() == 0 {
+            let records = |id: &VolumeId| {
+                map.volumes
+                    .get(id)
+                    .map(|volume| discovery_records(map, volume, self.cluster))
+            };
+            self.registry
+                .set_discovery(volumes.iter().map(|id| (id.0, records(id).unwrap_or_default())));
         }
         self.list_owners_first(volumes.iter().filter_map(|id| map.volumes.get(id)));
     }
@@ -358,12 +354,6 @@ impl Presenter {
                 let portid = u16::try_from(owner.node.0).unwrap_or(u16::MAX);
                 self.registry.list_port_first(&volume.subnqn, portid);
             }
-        }
-    }
-
-    fn update_discovery(&self, map: &ClusterMap) {
-        if self.thread.index() == 0 {
-            self.registry.set_discovery(discovery_records(map, self.cluster));
         }
     }
 
@@ -629,19 +619,17 @@ impl Observer for Presenter {
     }
 }
 
-/// One discovery record per path of each volume and of each attached snapshot, visible to its allowed hosts.
-fn discovery_records(map: &ClusterMap, cluster: ClusterId) -> Vec<DiscoveryRecord> {
-    let volumes = map
-        .volumes
-        .values()
-        .map(|volume| (volume, volume.subnqn.clone(), &volume.allowed_hosts));
-    let snapshots = map
-        .snapshots()
-        .filter(|(_, _, snapshot)| !snapshot.allowed_hosts.is_empty());
+/// One discovery record per path of `volume` and of each of its attached snapshots, visible to its allowed hosts.
+fn discovery_records(map: &ClusterMap, volume: &Volume, cluster: ClusterId) -> Vec<DiscoveryRecord> {
+    let snapshots = volume.services.snapshots.values();
     let snapshots =
-        snapshots.map(|(volume, _, snapshot)| (volume, snapshot.subnqn(cluster), &snapshot.allowed_hosts));
+        snapshots.filter(|snapshot| !snapshot.allowed_hosts.is_empty() && volume.allows(Operation::Maintain));
+    let snapshots = snapshots.map(|snapshot| (snapshot.subnqn(cluster), &snapshot.allowed_hosts));
+    let subsystems = [(volume.subnqn.clone(), &volume.allowed_hosts)]
+        .into_iter()
+        .chain(snapshots);
     let mut records = Vec::new();
-    for (volume, subnqn, hosts) in volumes.chain(snapshots).filter(|(.., hosts)| !hosts.is_empty()) {
+    for (subnqn, hosts) in subsystems.filter(|(_, hosts)| !hosts.is_empty()) {
         for node in map.nodes.values().filter(|node| volume.is_presented_by(node)) {
             let portid = u16::try_from(node.id.0).unwrap_or(u16::MAX);
             let tcp = node.nvme_address.parse::<SocketAddr>().ok();

@@ -182,7 +182,7 @@ impl Shard {
             None => {
                 self.thread
                     .assign(map, map.volumes.keys().chain(former.volumes.keys()).copied());
-                self.presenter.follow(map);
+                self.presenter.follow(&former, map);
                 self.ownership.follow(map);
             }
         }

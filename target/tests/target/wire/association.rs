@@ -231,11 +231,13 @@ fn discovery_shows_a_host_what_is_for_it() {
         };
         let mine = AllowedHosts::List([nqn(HOSTNQN)].into());
         let nobodys = AllowedHosts::List(std::collections::BTreeSet::new());
-        target.registry.set_discovery(vec![
-            record("nqn.a", mine.clone()),
-            record("nqn.b", nobodys),
-            record("nqn.c", mine),
+        target.registry.set_discovery([
+            (7, vec![record("nqn.c", mine.clone())]),
+            (5, vec![record("nqn.a", mine.clone()), record("nqn.b", nobodys)]),
         ]);
+        target
+            .registry
+            .set_discovery([(6, Vec::new()), (7, vec![record("nqn.c", mine)])]);
 
         let identity = Identity {
             subnqn: "nqn.2014-08.org.nvmexpress.discovery",
@@ -273,8 +275,11 @@ fn discovery_shows_a_host_what_is_for_it() {
         admin.execute(sqe(0x09, 5, 0, &[0x0b, 1 << 31]), &[]).await.ok();
         admin.command(sqe(0x0c, 6, 0, &[]), &[]).await;
         admin.execute(sqe(0x18, 7, 0, &[]), &[]).await.ok();
-        target.registry.set_discovery(Vec::new());
+        target.registry.set_discovery([(5, Vec::new())]);
         assert_eq!(admin.completion().await.ok().result, 0x0070_f002);
+        let page = admin.execute(log(11, 512), &[]).await.ok().data;
+        assert_eq!((page[0], page[8]), (2, 1), "GENCTR and NUMREC");
+        assert_eq!(&page[1024 + 256..1024 + 262], b"nqn.c\0", "the other group stays");
     });
 }
 

@@ -3,8 +3,10 @@
 //! A clone reads its base as a host does, under its node's NQN. That NQN may connect only to the owner's subsystem.
 //! Only the shard of the snapshot's volume has its subsystems. The others have a route for their clones.
 
+use std::cell::LazyCell;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Instant;
 
@@ -15,6 +17,7 @@ use weft_proto::id::{HostId, SnapshotId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
 use weft_state::map::Volume;
+use weft_state::model::Operation;
 use weft_state::services::{Base, Snapshot};
 use weft_target::arrival::Arrival;
 use weft_target::{AllowedHosts, RegistryError};
@@ -34,28 +37,37 @@ pub(super) struct PresentedSnapshot {
     for_clones: Option<Device>,
 }
 
+fn snapshots_of(volume: VolumeId) -> RangeInclusive<(VolumeId, SnapshotId)> {
+    (volume, SnapshotId(0))..=(volume, SnapshotId(u64::MAX))
+}
+
 impl Presenter {
-    /// Applies a cluster map to the snapshots' subsystems.
-    pub(super) fn follow_snapshots(&self, map: &ClusterMap) {
-        let bases = map.existing_volumes().flat_map(|volume| volume.services.bases());
-        let bases: BTreeSet<_> = bases.map(|base| (base.volume, base.snapshot)).collect();
-        let wanted: BTreeMap<_, _> = map
-            .snapshots()
-            .map(|(volume, id, snapshot)| ((volume.id, id), (volume, snapshot)))
+    /// Applies a cluster map to the subsystems of the snapshots of `volumes`.
+    pub(super) fn follow_snapshots(&self, map: &ClusterMap, volumes: &BTreeSet<VolumeId>) {
+        let bases = LazyCell::new(|| {
+            let bases = map.existing_volumes().flat_map(|volume| volume.services.bases());
+            BTreeSet::from_iter(bases.map(|base| (base.volume, base.snapshot)))
+        });
+        let existing = volumes.iter().filter_map(|id| map.volumes.get(id));
+        let wanted: BTreeMap<_, _> = existing
+            .filter(|volume| volume.allows(Operation::Maintain))
+            .flat_map(|volume| {
+                let snapshots = volume.services.snapshots.iter();
+                snapshots.map(move |(id, snapshot)| ((volume.id, *id), (volume, snapshot)))
+            })
             .filter(|(key, (_, snapshot))| {
                 !snapshot.allowed_hosts.is_empty() && self.thread.runs(key.0) || bases.contains(key)
             })
             .collect();
-        self.snapshots.borrow_mut().retain(|key, presented| {
-            let stays = wanted.contains_key(key);
-            if !stays {
-                presented.slot.set_served(Served::Nowhere);
+        for volume in volumes {
+            let mut snapshots = self.snapshots.borrow_mut();
+            for (_, gone) in snapshots.extract_if(snapshots_of(*volume), |key, _| !wanted.contains_key(key)) {
+                gone.slot.set_served(Served::Nowhere);
+                if gone.has_subsystems {
+                    self.remove_subsystems(&gone.subnqn);
+                }
             }
-            if !stays && presented.has_subsystems {
-                self.remove_subsystems(&presented.subnqn);
-            }
-            stays
-        });
+        }
         for ((_, id), (volume, snapshot)) in wanted {
             if let Err(error) = self.present_snapshot(map, volume, id, snapshot) {
                 tracing::error!(
@@ -158,13 +170,12 @@ impl Presenter {
 
     /// Updates the routes of a volume's snapshots after its local engine started, stopped or changed lease state.
     pub(super) fn route_snapshots_of(&self, volume: VolumeId) {
-        let own = (volume, SnapshotId(0))..=(volume, SnapshotId(u64::MAX));
         let map = self.map.borrow();
         let remote = map
             .volumes
             .get(&volume)
             .map_or(Served::Nowhere, |found| self.remote_route(&map, found));
-        for (key, presented) in self.snapshots.borrow().range(own) {
+        for (key, presented) in self.snapshots.borrow().range(snapshots_of(volume)) {
             if let Err(error) = self.route_snapshot(*key, presented, remote.clone()) {
                 tracing::error!(subnqn = %presented.subnqn, %error, "cannot update the ANA state");
             }
