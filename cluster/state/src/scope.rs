@@ -221,14 +221,10 @@ impl Scope {
     }
 
     fn names_directly(&self, map: &ClusterMap, volume: &Volume) -> bool {
-        let services = &volume.services;
-        let former = services.deletion().map(|trashed| &trashed.name);
-        let future = services.filling.as_ref().map(|filling| &filling.name);
-        let mut names = [&volume.name].into_iter().chain(former).chain(future);
-        let mut snapshots = services.snapshots.values();
+        let mut snapshots = volume.services.snapshots.values();
         let cluster = map.cluster.as_ref().filter(|_| !self.subsystems.is_empty());
         self.ids.contains(&volume.id)
-            || names.any(|name| self.names.contains(name))
+            || volume.names().iter().any(|name| self.names.contains(*name))
             || self.uuids.contains(&volume.uuid)
             || self.uuids.contains(&volume.lineage())
             || self.subsystems.contains(&volume.subnqn)
@@ -240,15 +236,23 @@ impl Scope {
 }
 
 impl ClusterState {
+    /// Returns the volumes that `scope` names directly, and perhaps others. Only a search for snapshots visits all volumes.
+    fn candidates<'a>(&'a self, scope: &Scope) -> impl Iterator<Item = &'a Volume> {
+        let seeks_snapshots = !scope.snapshots.is_empty() || !scope.subsystems.is_empty();
+        let all = self.map.volumes.values().take_while(move |_| seeks_snapshots);
+        all.chain(scope.ids.iter().filter_map(|id| self.map.volumes.get(id)))
+            .chain(scope.names.iter().flat_map(|name| self.volumes_with(name)))
+            .chain(scope.uuids.iter().flat_map(|uuid| self.volumes_with(uuid)))
+    }
+
     /// Returns the volumes of `scope`. Pages and hosts count only the volumes that are `visible` to the caller.
     pub fn volumes_in(&self, scope: &Scope, is_visible: impl Fn(&Volume) -> bool) -> Vec<&Volume> {
         let map = &self.map;
         let visible = || map.volumes.values().filter(|volume| is_visible(volume));
-        let mut chosen = BTreeMap::from_iter(
-            visible()
-                .filter(|volume| scope.names_directly(map, volume))
-                .map(with_id),
-        );
+        let named = self
+            .candidates(scope)
+            .filter(|volume| scope.names_directly(map, volume));
+        let mut chosen = BTreeMap::from_iter(named.filter(|volume| is_visible(volume)).map(with_id));
         if let Some(page) = &scope.page {
             let reencoding = if page.listing == Listing::Reencoding {
                 self.reencoding_volumes()

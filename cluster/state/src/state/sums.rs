@@ -39,8 +39,8 @@ type ByClass = [u64; DriveClass::BY_SPEED.len()];
 struct Shares {
     own: Share,
     fast: Option<Share>,
-    /// The hashes of its name, NQN and UUID.
-    keys: [u64; 3],
+    /// The hashes of its names, its NQN, its UUID and its lineage. Some may be equal.
+    keys: [u64; 6],
 }
 
 fn hash(key: impl AsRef<[u8]>) -> u64 {
@@ -63,6 +63,15 @@ fn role_of(drive: &Drive) -> DriveRole {
         drive.home.clone(),
         drive.capacity_mib(),
     )
+}
+
+impl Volume {
+    /// Returns its name, its name before its deletion, and the name that it gets when it is finished.
+    pub(crate) fn names(&self) -> [&String; 3] {
+        let former = self.services.deletion().map(|trashed| &trashed.name);
+        let future = self.services.filling.as_ref().map(|filling| &filling.name);
+        [None, former, future].map(|name| name.unwrap_or(&self.name))
+    }
 }
 
 impl Shares {
@@ -112,11 +121,15 @@ impl Shares {
                 displaced_mib: ByClass::default(),
             }
         });
+        let [name, former, future] = volume.names().map(hash);
         Self {
             own,
             fast,
             keys: [
-                hash(&volume.name),
+                name,
+                former,
+                future,
+                hash(volume.lineage()),
                 hash(volume.subnqn.as_str()),
                 hash(volume.uuid),
             ],
@@ -249,7 +262,7 @@ impl ClusterState {
         is_current.then_some(sums)
     }
 
-    /// Returns the volumes whose name, NQN or UUID is `key`, and perhaps others.
+    /// Returns the volumes that have `key` among their names, or as their NQN, UUID or lineage, and perhaps others.
     pub(crate) fn volumes_with(&self, key: impl AsRef<[u8]>) -> impl Iterator<Item = &Volume> {
         let (index, key) = (self.current_sums().map(|sums| &sums.index), hash(key));
         let indexed = index.map(|index| index.range((key, VolumeId(0))..=(key, VolumeId(u64::MAX))));
