@@ -268,7 +268,7 @@ pub struct LeftOutDevice {
     pub reason: String,
 }
 
-/// One volume, as its owner sees it.
+/// One volume, as its owner sees it. Default values are not sent, which shortens the report on an idle volume.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VolumeReport {
@@ -279,49 +279,62 @@ pub struct VolumeReport {
     /// The redundancy of the bands that hold live data.
     pub redundancy: Redundancy,
     /// The data that is left to move.
+    #[serde(skip_serializing_if = "is_default")]
     pub healing: HealingProgress,
     /// [`ClusterMap::staying_drives_hash`](crate::ClusterMap::staying_drives_hash) of the map for which `healing` holds.
     /// `None` without rebalancing, and from an older release.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "is_default")]
     pub staying_drives: Option<u64>,
     /// The number of host commands in this epoch, by the node through which they came.
+    #[serde(skip_serializing_if = "is_default")]
     pub commands_by_node: BTreeMap<NodeId, u64>,
     /// Host I/O over the last few seconds.
+    #[serde(skip_serializing_if = "is_default")]
     pub io: IoRates,
     /// Growth of [`HealingProgress::done_bytes`] over the last few seconds.
+    #[serde(skip_serializing_if = "is_default")]
     pub healing_bytes_per_second: u64,
     /// An estimate of the host data, after compression and without parity.
+    #[serde(skip_serializing_if = "is_default")]
     pub stored_bytes: u64,
     /// The host data before compression.
+    #[serde(skip_serializing_if = "is_default")]
     pub logical_bytes: u64,
     /// The drive space of the volume's bands, with parity and garbage.
+    #[serde(skip_serializing_if = "is_default")]
     pub allocated_bytes: u64,
     /// The part of `allocated_bytes` that live data takes. An older release reports 0.
+    #[serde(skip_serializing_if = "is_default")]
     pub live_bytes: u64,
     /// Whether host writes have been waiting for a band.
+    #[serde(skip_serializing_if = "is_default")]
     pub waits_for_space: bool,
     /// A counter that rises whenever hosts get a band, or the engine does work that may free a band.
+    #[serde(skip_serializing_if = "is_default")]
     pub space_progress: u64,
     /// Whether the engine has refused a write with Capacity Exceeded in the last few seconds.
+    #[serde(skip_serializing_if = "is_default")]
     pub out_of_space: bool,
     /// The volume is encrypted, and the owner lacks its key.
+    #[serde(skip_serializing_if = "is_default")]
     pub is_locked: bool,
     /// Why the owner cannot run the volume's filters, and so refuses host commands.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "is_default")]
     pub filter_error: Option<String>,
     /// Commands that have waited for a limit or for their share, in this epoch.
+    #[serde(skip_serializing_if = "is_default")]
     pub delayed_commands: u64,
     /// The offset up to which a clone has been flattened.
-    #[serde(skip_serializing_if = "crate::defaults::is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub flattened_bytes: u64,
-    /// The last attempt to flatten the clone has failed.
-    #[serde(skip_serializing_if = "crate::defaults::is_default")]
+    /// Flattening the clone has met an obstacle that lasts.
+    #[serde(skip_serializing_if = "is_default")]
     pub is_flatten_stalled: bool,
     /// The data that only a second site's points keep, once that site has stopped replacing the points.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "is_default")]
     pub point_bytes: Option<u64>,
     /// Bytes written to each tier in this epoch. Zero without a fast pool.
-    #[serde(skip_serializing_if = "crate::defaults::is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub written: TierWrites,
 }
 
