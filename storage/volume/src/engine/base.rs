@@ -6,6 +6,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{LocalBoxFuture, join, join_all};
@@ -22,10 +23,13 @@ use crate::dedup::paced;
 use crate::error::VolumeError;
 use crate::format::checksum::block_crc;
 use crate::map::{Changes, Mapping};
-use crate::seams::{BASE_READ_BLOCKS, Base, Pace};
+use crate::seams::{BASE_READ_BLOCKS, Base, Pace, Timestamp};
 
 /// The epoch in the sequences of flattened blocks.
 pub(crate) const INHERITED: Epoch = Epoch(0);
+
+/// How long a base may be silent before flattening counts as stalled. A failover or a move of the base takes less time.
+const BASE_PATIENCE: Duration = Duration::from_secs(10);
 
 /// State of a clone.
 #[derive(Default)]
@@ -33,8 +37,8 @@ pub(crate) struct BaseState {
     base: RefCell<Option<Rc<dyn Base>>>,
     /// Flattening has copied all blocks before this one.
     flattened_to: Cell<u64>,
-    /// The error of the last attempt, unless flattening has made progress since.
-    flatten_error: RefCell<Option<VolumeError>>,
+    /// The error of the last attempt and the time of the first error, unless flattening has made progress since.
+    flatten_error: RefCell<Option<(VolumeError, Timestamp)>>,
 }
 
 impl BaseState {
@@ -158,7 +162,11 @@ impl Engine {
     /// Tells an operator why flattening makes no progress.
     #[must_use]
     pub fn flatten_obstacle(&self) -> Option<String> {
-        Some(match self.0.base.flatten_error.borrow().as_ref()? {
+        let (error, since) = self.0.base.flatten_error.borrow().clone()?;
+        Some(match error {
+            VolumeError::BaseUnavailable if self.0.deps.env.now().since(since) < BASE_PATIENCE => {
+                return None;
+            }
             // `lba` is the start of the failed read, and need not be lost itself.
             VolumeError::BlockLost { lba, .. } => format!(
                 "its base has lost blocks at or after byte {}; overwrite the blocks of the clone that cannot be \
@@ -224,7 +232,16 @@ impl Engine {
             core.base.base.take();
             Ok(true)
         }
-        .inspect(|result| *core.base.flatten_error.borrow_mut() = result.clone().err())
+        .inspect(|result| {
+            let since = core
+                .base
+                .flatten_error
+                .take()
+                .map_or_else(|| core.deps.env.now(), |(_, since)| since);
+            core.base
+                .flatten_error
+                .replace(result.clone().err().map(|error| (error, since)));
+        })
         .boxed_local()
     }
 }

@@ -591,6 +591,16 @@ fn a_clone_without_its_base_waits_and_a_flattened_one_needs_none() {
     scene.run(&owner, |owner| async move {
         owner.compare(None, range(0, 12)).await.unwrap();
         owner.engine.flatten().await.unwrap_err();
+        assert_eq!(
+            owner.engine.flatten_obstacle(),
+            None,
+            "the base may only be failing over"
+        );
+        owner
+            .env
+            .sleep_until(owner.env.now().after(Duration::from_secs(10)))
+            .await;
+        owner.engine.flatten().await.unwrap_err();
         let obstacle = owner.engine.flatten_obstacle().unwrap();
         assert!(obstacle.contains("base does not respond"), "{obstacle}");
     });
