@@ -31,7 +31,7 @@ const FEW: usize = 20;
 const REPEATS: usize = 9;
 
 /// The calls, in which `NAME` stands for the volume. `SILENT` puts an address that never replies before the agents'.
-const CALLS: [&str; 13] = [
+const CALLS: [&str; 16] = [
     "POST /volumes",
     "CSI CreateVolume",
     "CSI ControllerPublishVolume",
@@ -45,6 +45,9 @@ const CALLS: [&str; 13] = [
     "weft scrub start NAME --wait",
     "weft node list",
     "weft pool list",
+    "CSI ControllerUnpublishVolume",
+    "CSI DeleteVolume",
+    "weft volume delete NAME --force",
 ];
 const ROUND: &str = "a round of backups, for each volume";
 
@@ -122,7 +125,9 @@ impl<'a> FrontEnds<'a> {
         self.weft("cluster set --scrub-period off --rebalance-owners off")?;
         // The first two calls create the other volumes.
         for number in 2 * REPEATS..volumes {
-            self.call(CALLS[0], &format!("filler{number}")).await?;
+            for call in ["CSI CreateVolume", "CSI ControllerPublishVolume"] {
+                self.call(call, &format!("filler{number}")).await?;
+            }
         }
         self.wait("status", SETUP_TIMEOUT, |status| {
             status["volumes_waiting"] == json!([])
@@ -140,10 +145,14 @@ impl<'a> FrontEnds<'a> {
             let median = |column| estimate(&Vec::from_iter(runs.iter().map(|run: &Cost| run[column]))).median;
             costs.push(std::array::from_fn(median));
         }
+        // These replace the deleted volumes.
+        for number in 0..2 * REPEATS {
+            self.call(CALLS[0], &format!("w{number}")).await?;
+        }
         let meter = self.meter()?;
         self.weft("backup schedule set --pool default --repository bench --every 1d --keep 1")?;
         // The newest volume is the last of the round.
-        let last = format!("backup schedule list pvc-v{}", REPEATS - 1);
+        let last = format!("backup schedule list w{}", 2 * REPEATS - 1);
         self.wait(&last, 10 * SETUP_TIMEOUT, |schedules| {
             schedules[0]["state"] == "ok"
         })
@@ -233,6 +242,19 @@ impl<'a> FrontEnds<'a> {
                     ..Default::default()
                 };
                 self.controller.controller_publish_volume(request).await?;
+            }
+            ("CSI", "ControllerUnpublishVolume") => {
+                let request = csi::ControllerUnpublishRequest {
+                    volume_id: format!("pvc-{name}"),
+                    node_id: format!("{CSI_PREFIX}bench"),
+                };
+                self.controller.controller_unpublish_volume(request).await?;
+            }
+            ("CSI", "DeleteVolume") => {
+                let volume_id = format!("pvc-{name}");
+                self.controller
+                    .delete_volume(csi::VolumeRequest { volume_id })
+                    .await?;
             }
             ("CSI", _) => drop(
                 self.controller
