@@ -165,7 +165,8 @@ fn neither_the_cache_nor_a_rewrite_hides_the_lost_blocks_of_a_base() {
         wait_until_accepted(&agents, &["node", "out", name]);
     }
     wait_until_accepted(&agents, &["volume", "salvage", "v", "--yes"]);
-    let fails = |agents: &Agents| agents.weft_ok(&export).is_err();
+    // The export is refused with another exit code until the base serves again.
+    let fails = |agents: &Agents| agents.weft(&export).unwrap().status.code() == Some(1);
     agents.wait_until("the export finds a lost block", fails).unwrap();
     assert_says!(agents.weft_ok(&export).unwrap_err(), "is lost");
 
