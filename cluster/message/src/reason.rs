@@ -52,7 +52,9 @@ pub enum Reason {
     RepositoryLocked,
     /// The work has not finished in time, and continues.
     InProgress,
-    /// The agent has too many requests or tasks in progress.
+    /// The work has not finished in time, and was given up.
+    TimedOut,
+    /// Other work on the object or the agent is in the way. The same request can succeed later.
     Busy,
     /// The credential is missing, unknown, expired or revoked.
     Unauthenticated,

@@ -351,3 +351,8 @@ pub(crate) fn invalid(field: &str, reason: impl Into<Message>) -> Refusal {
 pub(crate) fn conflict(message: impl Into<Message>) -> Refusal {
     Refusal::Conflict(message.into())
 }
+
+/// Returns the refusal of a command that can succeed once other work has ended.
+pub(crate) fn busy(message: impl Into<Message>) -> Refusal {
+    conflict(message.into().because(Reason::Busy))
+}

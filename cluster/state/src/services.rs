@@ -23,7 +23,7 @@ use weft_proto::id::VolumeId;
 use crate::command::services::Acts;
 use crate::map::Volume;
 use crate::model::{Kind, Operation};
-use crate::refusal::conflict;
+use crate::refusal::{busy, conflict};
 use crate::replay::OldFeature;
 use crate::state::Violation;
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply};
@@ -161,7 +161,7 @@ impl ClusterState {
         let volume = self.volume_for(id, operation)?;
         let name = &volume.name;
         if volume.services.pending_revert().is_some() {
-            return Err(conflict(format!(
+            return Err(busy(format!(
                 "volume {name} is being reverted; try again when it serves"
             )));
         }

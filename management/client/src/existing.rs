@@ -154,9 +154,9 @@ impl Client {
 fn compare_volume(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> Result<()> {
     let name = &volume.name;
     if !volume.allows(Operation::Maintain) {
-        return Err(
-            Error::refused(format!("volume {name} is being deleted")).with_hint("try again when it is gone")
-        );
+        return Err(Error::refused(format!("volume {name} is being deleted"))
+            .because(Reason::Busy)
+            .with_hint("try again when it is gone"));
     }
     volume.check_allows(Operation::Use)?;
     let wanted = spec.resolve(map)?;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_message::Reason;
 use weft_proto::id::VolumeId;
 use weft_state::map::{Origin, Phase, Volume};
 use weft_state::model::Operation;
@@ -92,7 +93,9 @@ impl Client {
             self.propose_all(commands).await?;
             map = self.read_map(scope.as_ref()).await?;
         }
-        Err(Error::refused("periodic scrubs kept starting at the same time").with_hint("try again"))
+        Err(Error::refused("periodic scrubs kept starting at the same time")
+            .because(Reason::Busy)
+            .with_hint("try again"))
     }
 
     /// Returns the scrub passes of the named volumes and of their bases and stores, or of all volumes if there are no names.

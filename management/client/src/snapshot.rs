@@ -233,6 +233,7 @@ impl Client {
                 return Err(Error::refused(format!(
                     "snapshot {name} could not be taken within {seconds} s, and was given up"
                 ))
+                .because(Reason::TimedOut)
                 .with_hint(message!(
                     "check with `weft health` that each volume serves and its pool has space"
                 )));

@@ -9,23 +9,31 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
 
 use super::{BACKUP_KEY, REPOSITORY};
 use crate::scenario::cluster::{Cluster, WAIT_LIMIT};
 
 /// The codes of errors whose cause passes.
-const TRANSIENT_CODES: [&str; 2] = ["repository_locked", "in_progress"];
-/// The words of such errors that have only a general code.
-const TRANSIENT_WORDS: [&str; 3] = [
-    "missing drives leave part of",
-    "try again",
-    "could not be taken within",
-];
+const TRANSIENT_CODES: [&str; 4] = ["repository_locked", "in_progress", "timed_out", "busy"];
+
+/// Returns what a command with `--json` has printed.
+fn printed(output: &Output) -> impl Iterator<Item = Value> {
+    serde_json::Deserializer::from_slice(&output.stdout)
+        .into_iter()
+        .map_while(Result::ok)
+}
 
 /// Returns whether a command with `--json` has failed with the error `code`.
 fn has_code(output: &Output, code: &str) -> bool {
-    let printed = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<serde_json::Value>();
-    printed.map_while(Result::ok).any(|value| value["code"] == code)
+    printed(output).any(|value| value["code"] == code)
+}
+
+/// Returns whether `value` lists a scrub that missing drives have left incomplete.
+fn has_partial_scrub(value: &Value) -> bool {
+    value
+        .as_array()
+        .is_some_and(|scrubs| scrubs.iter().any(|scrub| !scrub["partial"].is_null()))
 }
 
 #[derive(Clone)]
@@ -102,10 +110,9 @@ impl Shell {
         let started = Instant::now();
         loop {
             let output = self.attempt(&format!("{line} --json"), None)?;
-            let said = String::from_utf8_lossy(&output.stderr);
             let is_transient = output.status.code() == Some(5)
                 || TRANSIENT_CODES.iter().any(|code| has_code(&output, code))
-                || TRANSIENT_WORDS.iter().any(|text| said.contains(text));
+                || printed(&output).any(|value| has_partial_scrub(&value));
             if output.status.success() || !is_transient || started.elapsed() > WAIT_LIMIT {
                 return Ok(output);
             }

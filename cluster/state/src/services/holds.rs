@@ -10,7 +10,7 @@ use crate::map::Volume;
 use crate::map::services::{Hold, Lease};
 use crate::model::purpose::Purpose;
 use crate::model::record::Snapshot;
-use crate::refusal::conflict;
+use crate::refusal::{busy, conflict};
 use crate::state::Violation;
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, names};
 
@@ -44,7 +44,7 @@ impl Snapshot {
             ).because(Reason::InUse { noun: "snapshot".into(), name: snapshot.clone() })));
         }
         self.holds.keys().next().map_or(Ok(()), |reader| {
-            Err(conflict(message!(
+            Err(busy(message!(
                 "snapshot {snapshot} is being read; try again later, or stop the reader with \
                  `weft snapshot release {snapshot} {reader}`"
             )))

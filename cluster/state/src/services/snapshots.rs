@@ -19,7 +19,7 @@ use crate::map::services::{Revert, SnapshotState};
 use crate::model::Operation;
 use crate::model::purpose::Purpose;
 use crate::model::record::{Services, Snapshot};
-use crate::refusal::conflict;
+use crate::refusal::{busy, conflict};
 use crate::replay::OldFeature;
 use crate::{ClusterMap, ClusterState, Feature, Refusal, Reply, invalid, names};
 
@@ -165,7 +165,7 @@ impl ClusterState {
         let volume = self.volume(volume)?;
         match volume.services.snapshots.get(&id) {
             Some(snapshot) if snapshot.is_ready() => Ok(snapshot),
-            Some(Snapshot { name, .. }) => Err(conflict(format!(
+            Some(Snapshot { name, .. }) => Err(busy(format!(
                 "snapshot {}@{name} is still being taken; try again",
                 volume.name
             ))),
@@ -308,7 +308,7 @@ impl ClusterState {
             .pending_revert()
             .is_some_and(|revert| revert.snapshot == snapshot)
         {
-            return Err(conflict(format!(
+            return Err(busy(format!(
                 "its volume is being reverted to snapshot {}@{}; try again afterwards",
                 volume.name, found.name
             )));
@@ -386,7 +386,7 @@ impl ClusterState {
             ));
         }
         if !volume.services.snapshots.values().all(Snapshot::is_ready) {
-            return Err(conflict(format!(
+            return Err(busy(format!(
                 "a snapshot of volume {name} is being taken; try again"
             )));
         }

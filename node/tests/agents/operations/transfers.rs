@@ -36,7 +36,7 @@ fn an_export_is_of_one_moment_and_fails_without_its_hold() {
     let of_volume = start("volume export v -");
     let of_snapshot = start("volume export v@s -");
     write(&agents, &attach(&agents, "v"), 250..256, 2);
-    expect(&agents, "snapshot delete v@s --force", 4, "is being read");
+    expect_error(&agents, "snapshot delete v@s --force", 4, &["busy"]);
     let hold = json(&agents, "snapshot list v")[0]["holds"][0].clone();
     expect(
         &agents,

@@ -16,7 +16,7 @@ use crate::map::{Presentation, Volume};
 use crate::model::kind::Kind;
 use crate::model::promise::Promises;
 use crate::model::record::{PassResult, Services, Sharing, Snapshot, Store};
-use crate::refusal::{Refusal, conflict, invalid};
+use crate::refusal::{Refusal, busy, conflict, invalid};
 use crate::state::ClusterState;
 
 /// Bytes of a pool's name that are part of its store's.
@@ -131,7 +131,7 @@ impl ClusterState {
             )));
         }
         if self.is_restoring() {
-            return Err(conflict(message!(
+            return Err(busy(message!(
                 "`weft recover` has not finished; try again afterwards"
             )));
         }

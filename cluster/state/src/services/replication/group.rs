@@ -10,7 +10,7 @@ use crate::map::replication::{Plan, PointId, Replica, Replication};
 use crate::map::services::SnapshotState;
 use crate::model::Operation;
 use crate::model::record::Snapshot;
-use crate::refusal::conflict;
+use crate::refusal::{busy, conflict};
 use crate::{ClusterMap, Refusal};
 
 /// The grace after two intervals before a recovery point counts as missed. It covers a failover of the runner.
@@ -341,7 +341,7 @@ impl<'a> Group<'a> {
 
     pub(super) fn check_settled(&self) -> Result<(), Refusal> {
         self.unsettled_member().map_or(Ok(()), |member| {
-            Err(conflict(message!(
+            Err(busy(message!(
                 "a snapshot of volume {} is being taken; {}",
                 member.name,
                 self.way_past(member)

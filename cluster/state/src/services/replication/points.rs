@@ -15,7 +15,7 @@ use crate::map::services::Revert;
 use crate::model::purpose::Purpose;
 use crate::model::record::Snapshot;
 use crate::model::{Kind, Operation};
-use crate::refusal::conflict;
+use crate::refusal::{busy, conflict};
 use crate::{ClusterMap, ClusterState, Feature, Refusal, Reply, invalid, names};
 
 /// The points that a second site can keep on a volume: the base and the target of a cycle.
@@ -248,7 +248,7 @@ impl ClusterState {
             }
             let record = services.replication.as_ref();
             if record.is_some_and(|record| record.last_taken_at.abs_diff(at) < POINT_GAP_SECONDS) {
-                return Err(conflict(format!(
+                return Err(busy(format!(
                     "volume {name} takes at most one point in {POINT_GAP_SECONDS} s; try again"
                 )));
             }

@@ -15,7 +15,7 @@ use crate::map::replication::{PointId, Replica, Replication};
 use crate::model::Operation;
 use crate::model::record::Snapshot;
 use crate::redundancy::MissingDrives;
-use crate::refusal::conflict;
+use crate::refusal::{busy, conflict};
 use crate::services::snapshots::GROUP_VOLUMES_MAX;
 use crate::{ClusterState, Feature, Refusal, Reply, invalid, names};
 
@@ -302,7 +302,7 @@ impl ClusterState {
             .clone()
             .find(|member| waits_for_none && member.has_unchecked_points())
         {
-            return Err(conflict(message!(
+            return Err(busy(message!(
                 "the recovered points of volume {} are being checked; {}",
                 member.name,
                 group.way_past(member)
@@ -386,7 +386,7 @@ fn check_demotion(group: &Group<'_>, term: u64) -> Result<(), Refusal> {
             )));
         }
         if withdrawal.is_some() || services.pending_revert().is_some() {
-            return Err(conflict(format!(
+            return Err(busy(format!(
                 "volume {name} is still being detached or reverted; try again when the volume serves"
             )));
         }
