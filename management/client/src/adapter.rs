@@ -110,6 +110,8 @@ impl Client {
         let map = self.map_with(volume).await?;
         let volume = volume_named(&map, volume)?;
         let (host, hostid) = spec.host(cluster_id(&map)?, volume)?;
+        // A host that is not attached yet may have secrets too.
+        let map = self.map_of(&Scope::of([volume.id]).and_host(&host)).await?;
         let address = |node: &Node| node.nvme_address.parse::<SocketAddr>().ok();
         self.check_transport(&volume.name, &host, spec.transport).await?;
         let own = match &spec.agent {

@@ -313,9 +313,7 @@ impl Session {
                 .with_hint(message!("run `weft volume unmount --force`, which drops what was not synced, and then mount it"))
             })?;
         }
-        let spec = self
-            .host_spec(&map, &host, Some(local), &plain, transport)
-            .await?;
+        let spec = self.host_spec(&host, Some(local), &plain, transport).await?;
         self.check_no_lost_writes(&map, &host, &args.connection, &info.subnqn)
             .await?;
         let nqn = spec.host.public();

@@ -10,7 +10,7 @@ use weft_proto::fabrics::TransportType;
 use weft_proto::nqn::Nqn;
 use weft_security::machine;
 use weft_state::hosts::{MOUNT_PREFIX, Network, OPEN_SUFFIX};
-use weft_state::{ClusterMap, Feature};
+use weft_state::{ClusterMap, Feature, Scope};
 
 use super::{host_name, secret_file};
 use crate::{Result, Session};
@@ -53,12 +53,13 @@ impl Session {
     /// Returns the strongest identity that works on this machine. The volume that is connected as `local` keeps its NQN.
     pub(super) async fn host_spec(
         &self,
-        map: &ClusterMap,
         host: &Host,
         local: Option<&str>,
         plain: &Nqn,
         transport: TransportType,
     ) -> Result<HostSpec> {
+        // The map of a volume has the secrets of only that volume's hosts.
+        let map = &self.client.map_of(&Scope::default().and_host(plain)).await?;
         let connected = local.filter(|local| host.device(local).is_some());
         // An administrator's secrets for the plain name may include a TLS key, which a new name would do without.
         let is_plain =

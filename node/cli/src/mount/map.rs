@@ -303,7 +303,7 @@ impl Session {
             }
         }
         if !conflicts.is_empty() {
-            self.replace(&map, &host, &conflicts, &wanted, &args).await?;
+            self.replace(&host, &conflicts, &wanted, &args).await?;
         }
         let _volume_lock = weft_host::lock_subsystem(&wanted.subnqn)?;
         host.check_no_other_user(link.key(), &wanted.subnqn)?;
@@ -323,9 +323,7 @@ impl Session {
         let former = host.transport(link.key()).or(saved.map(|saved| saved.transport));
         let transport = args.transport.or(former).unwrap_or_default();
         let was_mapped = host.device(link.key()).is_some();
-        let spec = self
-            .host_spec(&map, &host, Some(link.key()), &plain, transport)
-            .await?;
+        let spec = self.host_spec(&host, Some(link.key()), &plain, transport).await?;
         let own = spec.host.public();
         let attached = self
             .attach_for_mapping(name, &spec, transport, args.shared)
@@ -390,16 +388,13 @@ impl Session {
     /// Removes the mappings `conflicts` for the sake of `wanted`. The cluster is asked first, so that a refusal changes nothing.
     async fn replace(
         &self,
-        map: &ClusterMap,
         host: &Host,
         conflicts: &[Link],
         wanted: &Subsystem<'_>,
         args: &MapArgs,
     ) -> Result<()> {
         let transport = args.transport.unwrap_or_default();
-        let spec = self
-            .host_spec(map, host, None, &plain_nqn(None)?, transport)
-            .await?;
+        let spec = self.host_spec(host, None, &plain_nqn(None)?, transport).await?;
         let own = spec.host.public();
         let attached = self
             .attach_for_mapping(&wanted.name, &spec, transport, args.shared)

@@ -132,7 +132,7 @@ impl Session {
         }
         let transport = transport.unwrap_or_default();
         let spec = self
-            .host_spec(map, host, Some(local).filter(|_| keeps_name), &plain, transport)
+            .host_spec(host, Some(local).filter(|_| keeps_name), &plain, transport)
             .await?;
         // The machine has the volume already, perhaps beside others.
         let spec = HostSpec {
