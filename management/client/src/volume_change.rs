@@ -6,6 +6,7 @@ use weft_proto::id::VolumeId;
 use weft_proto::nqn::Nqn;
 use weft_state::labels::{self, LabelChanges, Labels};
 use weft_state::map::Volume;
+use weft_state::security::Role;
 use weft_state::services::{LabelCommand, ServiceCommand};
 use weft_state::settings::StoredOptions;
 use weft_state::tiers::{Placement, TierCommand};
@@ -120,7 +121,13 @@ impl Client {
                 || change.no_flatten.is_some(),
             ..Scope::named(name).and_named(change.name.as_deref().unwrap_or(name))
         };
-        self.map_of(&scope).await
+        let map = self.map_of(&scope).await?;
+        // A volume operator sees only the selectors of the volumes that it reads, and new labels may match others.
+        let is_operator = matches!(self.role(&map), Some(Role::VolumeOperator(_)));
+        if is_operator && !change.labels.is_empty() && (change.pool.is_some() || !map.selections.is_empty()) {
+            return self.map().await;
+        }
+        Ok(map)
     }
 
     /// Returns the volume that was `changed`, even if another one has its name by now.

@@ -11,8 +11,8 @@ use weft_client::{
 };
 use weft_message::{Message, Reason, message};
 use weft_proto::id::PoolId;
-use weft_state::ClusterMap;
 use weft_state::settings::Derivation;
+use weft_state::{ClusterMap, Scope};
 
 use super::{Backups, Choice, of_repository, of_volume};
 use crate::{Observer, unless_interrupted};
@@ -241,7 +241,7 @@ impl Backups {
             "{name:.100}.restoring-{:016x}",
             u128::from_be_bytes(backup.snapshot_uuid) as u64
         );
-        let map = client.map_with(name).await?;
+        let map = client.map_of(&Scope::of_uuid(backup.volume_uuid)).await?;
         let mut spec = VolumeSpec::with_options(name, inherited(backup, how));
         if let Some(filter) = spec
             .options

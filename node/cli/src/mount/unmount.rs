@@ -120,8 +120,11 @@ impl Session {
     /// Revokes this machine's access to the subsystem of `mount`, or else to the volume `name`.
     async fn detach_unmounted(&self, host: &Host, mount: &Mount<'_>, name: &str) -> Result<()> {
         // By its NQN, since another volume may have the name by now.
-        let scope = mount.subnqn.as_ref().map(Scope::of_subsystem);
-        let map = self.client.map_of(&scope.unwrap_or_default()).await?;
+        let scope = mount
+            .subnqn
+            .as_ref()
+            .map_or_else(|| Scope::named(name), Scope::of_subsystem);
+        let map = self.client.map_of(&scope).await?;
         let volume = map
             .existing_volumes()
             .find(|volume| Some(&volume.subnqn) == mount.subnqn.as_ref());

@@ -29,6 +29,48 @@ fn a_move_is_judged_with_the_labels_that_the_same_command_sets() {
 
 #[test]
 #[ignore = ".ci/full slow"]
+fn a_volume_operator_is_not_warned_of_backups_that_go_on() {
+    let folder = folder();
+    let agents = site(folder.path(), 3, true);
+    for tier in ["silver", "gold"] {
+        run(
+            &agents,
+            &format!("backup schedule set --selector tier={tier} -r nas --every 1d --keep 3"),
+        );
+        run(
+            &agents,
+            &format!("volume create {tier} --size 1MiB --label tier={tier}"),
+        );
+    }
+    let credential = folder.path().join("tenant.pem").display().to_string();
+    run(
+        &agents,
+        &format!("credential create tenant --role volume-operator --pool default --out {credential}"),
+    );
+    let changed = run(
+        &agents,
+        &format!("--credential {credential} volume set silver --label tier=gold"),
+    );
+    assert_eq!(
+        (&changed["labels"]["tier"], &changed["warnings"]),
+        (&json!("gold"), &Value::Null)
+    );
+}
+
+#[test]
+fn a_restore_goes_to_the_pool_that_its_original_has_now() {
+    let folder = folder();
+    let agents = site(folder.path(), 3, false);
+    let repository = folder.path().join("backups").display().to_string();
+    run(&agents, "volume create db --size 1MiB");
+    run(&agents, &format!("backup create db -r {repository}"));
+    run(&agents, "volume set db --pool other");
+    run(&agents, &format!("backup restore db copy -r {repository}"));
+    assert_eq!(info(&agents, "copy")["pool"], "other");
+}
+
+#[test]
+#[ignore = ".ci/full slow"]
 fn a_move_needs_consent_to_less_retention_and_deletes_no_backup() {
     let folder = folder();
     let agents = site(folder.path(), 3, false);
