@@ -12,6 +12,8 @@
 
 pub mod band;
 pub mod compression;
+#[cfg(feature = "grpc")]
+pub mod contents;
 pub mod dedup;
 pub mod deliberate;
 pub mod fabrics;

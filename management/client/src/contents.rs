@@ -8,6 +8,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use weft_message::message;
+use weft_proto::contents::{checksum, is_zero};
 use weft_proto::grpc::admin::data_client::DataClient;
 use weft_proto::grpc::admin::{ListChangesRequest, ReadRequest, WriteRequest};
 use weft_proto::id::{SnapshotId, VolumeId};
@@ -167,7 +168,7 @@ impl Contents {
                 for offset in (range.offset.max(from)..end).step_by(CHUNK_BYTES as usize) {
                     let length = CHUNK_BYTES.min(end - offset);
                     let data = self.read(ByteRange { offset, length }).await?;
-                    if data.iter().any(|byte| *byte != 0) {
+                    if !is_zero(&data) {
                         return Ok(true);
                     }
                 }
@@ -186,18 +187,16 @@ impl Contents {
             snapshot: self.snapshot.map_or(0, |id| id.0),
             offset: range.offset,
             length: range.length,
+            accepts_zeroes: true,
         };
-        let data = self
-            .call(|mut owner| async move { owner.read(request).await })
-            .await?
-            .data;
-        if data.len() as u64 != range.length {
-            return Err(Error::new(
-                ErrorKind::Other,
-                format!("the owner of {} sent a short read", self.name),
-            ));
-        }
-        Ok(data)
+        let read = |mut owner: DataClient<Channel>| async move {
+            let reply = owner.read(request).await?.into_inner();
+            let contents = reply.into_contents(range.offset, range.length as usize);
+            contents
+                .map(tonic::Response::new)
+                .ok_or_else(|| tonic::Status::unavailable("the data has arrived damaged"))
+        };
+        self.call(read).await
     }
 
     /// Writes at most [`CHUNK_BYTES`] to a volume that has no hosts. Write each range only once: an earlier attempt of a
@@ -215,6 +214,7 @@ impl Contents {
         let request = WriteRequest {
             volume_id: self.volume.0,
             offset,
+            crc32c: Some(checksum(offset, &data)),
             data,
             writer: self.writer,
         };

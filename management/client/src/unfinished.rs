@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use weft_message::{Reason, message};
+use weft_proto::contents::data_runs;
 use weft_proto::filter;
 use weft_state::map::Volume;
 use weft_state::model::{Kind, Operation};
@@ -223,6 +224,21 @@ fn check_same_options(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> R
 }
 
 impl UnfinishedVolume {
+    /// Does [`Contents::write`] without the zeroes of `data`, which the new volume has already.
+    pub async fn write(&self, offset: u64, data: Vec<u8>) -> Result<()> {
+        // A shorter gap costs less than another call and another stripe.
+        let runs = data_runs(&data, 128 << 10);
+        if runs.first().is_some_and(|run| run.len() == data.len()) {
+            return self.contents.write(offset, data).await;
+        }
+        for run in runs {
+            self.contents
+                .write(offset + run.start as u64, data[run].to_vec())
+                .await?;
+        }
+        Ok(())
+    }
+
     fn new(client: &Client, volume: &Volume, writer: u64) -> Self {
         let filling = volume.services.filling.as_ref();
         let done_bytes = Arc::new(AtomicU64::new(filling.map_or(0, |filling| filling.done_bytes)));

@@ -6,7 +6,7 @@ use weft_client::{
 };
 use weft_message::{Message, Reason, message};
 
-use crate::{DEPTH, Log, Observer, is_zero};
+use crate::{DEPTH, Log, Observer};
 
 /// The number of chunks that a source should return in one batch. If the image's size is unknown, the volume grows by one
 /// batch at a time.
@@ -138,10 +138,7 @@ impl<'a> Import<'a> {
         let mut offset = 0;
         while !batch.is_empty() {
             let end = offset + batch.len() as u64 * CHUNK_BYTES;
-            let chunks = (offset..)
-                .step_by(CHUNK_BYTES as usize)
-                .zip(batch)
-                .filter(|(_, data)| !is_zero(data));
+            let chunks = (offset..).step_by(CHUNK_BYTES as usize).zip(batch);
             // Read the next batch while the current batch is written.
             (batch, ()) = tokio::try_join!(source.next_batch(), self.write(chunks.collect(), end))?;
             offset = end;
@@ -179,7 +176,7 @@ impl<'a> Import<'a> {
     /// Writes `chunks`, each at its byte offset, and records that the image has been copied up to `end`.
     pub(crate) async fn write(&mut self, chunks: Vec<(u64, Vec<u8>)>, end: u64) -> Result<()> {
         self.grow_to(end).await?;
-        let writes = stream::iter(chunks).map(|(at, data)| self.volume.contents().write(at, data));
+        let writes = stream::iter(chunks).map(|(at, data)| self.volume.write(at, data));
         writes.buffer_unordered(DEPTH).try_collect::<()>().await?;
         self.volume.set_done_bytes(end);
         Ok(())

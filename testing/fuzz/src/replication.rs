@@ -1,6 +1,6 @@
-//! The ranges that another site sends: a page of a volume's differences, and the extents of a write to a replica.
+//! The ranges that a peer sends: a page of a volume's differences, the extents of a write to a replica, and the zeroes of a read.
 
-use weft_proto::grpc::admin::{Extents, ListPointReply, Range};
+use weft_proto::grpc::admin::{Extents, ListPointReply, Range, ReadReply};
 use weft_proto::replication::{BATCH_BYTES, Page, WrittenBlocks, ZERO_RANGES_MAX, bytes_of};
 
 use crate::input::Input;
@@ -44,6 +44,18 @@ pub fn run(bytes: &[u8]) {
         let count: u64 = blocks.data.iter().map(|range| range.count).sum();
         assert_eq!(count * 4096, extents.data.len() as u64);
         assert!(count * 4096 <= BATCH_BYTES && blocks.zeroes.len() <= ZERO_RANGES_MAX);
+    }
+    let read = ReadReply {
+        data: vec![1; extents.data.len()],
+        zeroes: extents.zeroes.clone(),
+        crc32c: None,
+    };
+    if let Some(contents) = read.into_contents(start, BATCH_BYTES as usize) {
+        assert_eq!(extents.data.len() as u64 + bytes_of(&extents.zeroes), BATCH_BYTES);
+        assert_eq!(
+            contents.iter().map(|byte| usize::from(*byte)).sum::<usize>(),
+            extents.data.len()
+        );
     }
     let Some(page) = Page::new(reply, start, VOLUME_BYTES) else {
         return;

@@ -53,11 +53,7 @@ struct NewVolume<'a> {
 
 impl Sink for NewVolume<'_> {
     async fn write(&self, offset: u64, data: Vec<u8>) -> weft_backup::Result<()> {
-        self.volume
-            .contents()
-            .write(offset, data)
-            .await
-            .map_err(of_volume)
+        self.volume.write(offset, data).await.map_err(of_volume)
     }
 
     fn progress(&self, offset: u64) {

@@ -13,6 +13,7 @@ use weft_common::config::PeerConfig;
 use weft_common::data_thread::DataThread;
 use weft_encryption::VolumeKey;
 use weft_metadata::access::Origin;
+use weft_proto::contents::checksum;
 use weft_proto::dedup::{CONTENTS_MAX, FINGERPRINTS_MAX};
 use weft_proto::filter::FilterSpec;
 use weft_proto::grpc::admin::data_server::Data;
@@ -363,8 +364,8 @@ impl Data for DataService {
                 request.snapshot != 0,
             );
             Ok(async move {
-                let data = device.read(range).await.map_err(of_block_error)?.to_vec();
-                Ok(ReadReply { data })
+                let contents = device.read(range).await.map_err(of_block_error)?;
+                Ok(ReadReply::of(request.offset, &contents, request.accepts_zeroes))
             })
         };
         self.on_shard(origin, request.volume_id, read).await
@@ -373,6 +374,16 @@ impl Data for DataService {
     async fn write(&self, request: Request<WriteRequest>) -> Result<Response<WriteReply>, Status> {
         let (origin, request) = (Origin::of(&request), request.into_inner());
         let range = blocks(request.offset, request.data.len() as u64)?;
+        if request
+            .crc32c
+            .is_some_and(|crc| crc != checksum(request.offset, &request.data))
+        {
+            tracing::warn!(
+                volume = request.volume_id,
+                "the data of a write has arrived damaged; check the network"
+            );
+            return Err(Status::unavailable("the data has arrived damaged"));
+        }
         let write = move |shard: &Shard, engine: Engine, volume: &Volume| {
             check_readable(&engine, volume)?;
             if !volume.services.kind().allows(Operation::Write) {

@@ -85,7 +85,7 @@ fn below(ranges: &[LbaRange], end: u64) -> Vec<Range> {
 /// Adds the blocks of `data` at `start` to `extents`, a block of zeroes without its contents.
 fn append(extents: &mut Extents, start: Lba, data: &[u8]) {
     for (lba, block) in (start.0..).zip(data.chunks(BLOCK_BYTES)) {
-        let ranges = if weft_transfer::is_zero(block) {
+        let ranges = if weft_proto::contents::is_zero(block) {
             &mut extents.zeroes
         } else {
             extents.data.extend_from_slice(block);
