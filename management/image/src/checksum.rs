@@ -5,7 +5,11 @@ use std::str::FromStr;
 use aws_lc_rs::digest::{Algorithm, Context, SHA3_256, SHA256, SHA512};
 use weft_message::message;
 
+use crate::CHUNK_BYTES;
 use crate::error::{Result, refused};
+
+/// The most bytes of holes that are hashed for a SHA-256 that nobody has asked to verify. They take a few seconds.
+const HOLE_BYTES_MAX: u64 = 8 << 30;
 
 /// The expected digest of an image as it was downloaded: `sha256:HEX`, `sha512:HEX` or `sha3-256:HEX`.
 #[derive(Clone, Debug)]
@@ -46,6 +50,7 @@ pub(crate) struct Hasher {
     expected: Option<Checksum>,
     /// Computes the expected checksum, unless `reported` does.
     verifying: Option<Context>,
+    hashed_hole_bytes: u64,
 }
 
 impl Hasher {
@@ -57,6 +62,7 @@ impl Hasher {
                 .filter(|algorithm| no_checksum || **algorithm != SHA256)
                 .map(Context::new),
             expected,
+            hashed_hole_bytes: 0,
         }
     }
 
@@ -68,6 +74,21 @@ impl Hasher {
         for context in self.reported.iter_mut().chain(&mut self.verifying) {
             context.update(data);
         }
+    }
+
+    /// Passes through the start of a hole of `bytes`, and returns the length of that start. Gives the reported SHA-256 up
+    /// if the holes get too long.
+    pub(crate) fn skip(&mut self, bytes: u64) -> u64 {
+        if self.expected.is_none() && self.hashed_hole_bytes.saturating_add(bytes) > HOLE_BYTES_MAX {
+            self.reported = None;
+        }
+        if !self.is_active() {
+            return bytes;
+        }
+        let step = bytes.min(CHUNK_BYTES);
+        self.update(&vec![0; step as usize]);
+        self.hashed_hole_bytes += step;
+        step
     }
 
     pub(crate) fn sha256(&self) -> Option<String> {

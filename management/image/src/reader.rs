@@ -31,7 +31,7 @@ pub struct Options {
     pub force: bool,
     /// The expected checksum of the input. It is verified even with `no_checksum`.
     pub checksum: Option<Checksum>,
-    /// Omits the SHA-256, so that holes need not be read.
+    /// Omits the SHA-256.
     pub no_checksum: bool,
     /// The directory for a copy of a packed or piped qcow2 or VMDK file. Without it, such an image is refused.
     pub scratch_directory: Option<PathBuf>,
@@ -47,7 +47,8 @@ pub struct Summary {
     pub disk_bytes: u64,
     /// The length of the input.
     pub image_bytes: u64,
-    /// The SHA-256 of the input in hexadecimal; `None` with [`Options::no_checksum`].
+    /// The SHA-256 of the input in hexadecimal. `None` with [`Options::no_checksum`], and for a file with more than 8 GiB
+    /// of holes unless [`Options::checksum`] is given.
     pub sha256: Option<String>,
     /// Texts that follow the image's name, like those of [`Error::Refused`].
     pub warnings: Vec<String>,

@@ -69,22 +69,29 @@ impl Source {
         self.position
     }
 
-    /// Skips the whole chunks of a hole, unless a checksum needs them. Returns the number of skipped bytes.
+    /// Skips whole chunks of a hole, and only one if a checksum needs them. Returns the number of skipped bytes.
     pub(crate) fn skip_hole(&mut self) -> u64 {
-        let Some(window) = self.window().filter(|_| !self.hasher.is_active()) else {
-            return 0;
-        };
-        let skipped = (window.hole_end(self.position) - self.position) / CHUNK_BYTES * CHUNK_BYTES;
+        let end = self
+            .window()
+            .map_or(self.position, |window| window.hole_end(self.position));
+        let skipped = self
+            .hasher
+            .skip((end - self.position) / CHUNK_BYTES * CHUNK_BYTES);
         self.position += skipped;
         skipped
     }
 
-    /// Advances by up to `bytes`. A file is read only if a checksum needs it.
+    /// Advances by about `bytes`. A file is read only if a checksum needs it.
     pub(crate) fn advance(&mut self, bytes: u64) -> Result<()> {
-        if let Some(window) = self.window().filter(|_| !self.hasher.is_active()) {
-            self.position = window.bytes().min(self.position.saturating_add(bytes));
-        } else {
-            io::copy(&mut self.take(bytes), &mut io::sink())?;
+        let end = self.position.saturating_add(bytes);
+        while self.position < end {
+            if let Some(window) = self.window().filter(|_| !self.hasher.is_active()) {
+                self.position = window.bytes().min(end);
+                break;
+            }
+            if self.skip_hole() == 0 && io::copy(&mut self.take(CHUNK_BYTES), &mut io::sink())? == 0 {
+                break;
+            }
         }
         Ok(())
     }

@@ -108,21 +108,22 @@ impl Writer {
     }
 
     fn fill_gap(&mut self, mut bytes: u64) -> io::Result<()> {
-        if matches!(self.sink, Sink::Sparse(_)) && !self.hasher.is_active() {
-            return Ok(());
-        }
         while bytes > 0 {
-            let zeroes = &ZEROES[..bytes.min(ZEROES.len() as u64) as usize];
-            self.hasher.update(zeroes);
-            if let Sink::Stream(file) = &mut self.sink {
-                file.write_all(zeroes)?;
-            }
-            bytes -= zeroes.len() as u64;
+            bytes -= match &mut self.sink {
+                Sink::Sparse(_) => self.hasher.skip(bytes),
+                Sink::Stream(file) => {
+                    let zeroes = &ZEROES[..bytes.min(ZEROES.len() as u64) as usize];
+                    self.hasher.update(zeroes);
+                    file.write_all(zeroes)?;
+                    zeroes.len() as u64
+                }
+            };
         }
         Ok(())
     }
 
-    /// Completes the image with zeroes and makes it durable. Returns its SHA-256, unless `no_checksum` was set.
+    /// Completes the image with zeroes and makes it durable. Returns its SHA-256, unless `no_checksum` was set or a
+    /// file has more than 8 GiB of holes.
     ///
     /// # Errors
     /// If a file has taken the name in the meantime and `overwrite` was not set.

@@ -9,6 +9,7 @@ use weft_client::{Client, Error, ErrorKind, Result, VolumeOptions};
 use weft_image::{Input, Opening, Options, Reader, Summary, Writer};
 use weft_message::{Message, Reason, message};
 
+use crate::data_checksum::DataChecksum;
 use crate::export::{self, Export, Sink};
 use crate::import::{self, BATCH_CHUNKS, Image, Import};
 use crate::{Observer, unless_interrupted};
@@ -38,8 +39,10 @@ pub struct Imported {
     pub format: String,
     /// The length of the image.
     pub image_bytes: u64,
-    /// The SHA-256 of the image, unless it was not asked for.
+    /// The SHA-256 of the image, unless it was declined or the image has more than 8 GiB of holes.
     pub sha256: Option<String>,
+    /// A checksum of the disk's data, unless it was declined. An export of the same data has the same one.
+    pub data_checksum: Option<String>,
     /// What is doubtful about the image.
     pub warnings: Vec<Message>,
 }
@@ -81,6 +84,7 @@ pub async fn import(
     let label = &source.label;
     import::check_name(client, name).await?;
     let is_forced = source.options.force;
+    let checksum = (!source.options.no_checksum).then(DataChecksum::default);
     let start = move || Opening::start(source.input, source.options);
     let opening = unless_interrupted(observer, read(label, start)).await?;
     let mut image = Image {
@@ -111,17 +115,19 @@ pub async fn import(
     image.block_bytes = block_bytes;
     let mut import = Import::begin_with(client, name, image, options, observer).await?;
     let filled = async {
-        let summary = unless_interrupted(observer, copy(&mut import, reader, label, observer)).await?;
-        Ok((import.finish(summary.disk_bytes).await?, summary))
+        let copied = copy(&mut import, reader, checksum, label, observer);
+        let (summary, checksum) = unless_interrupted(observer, copied).await?;
+        Ok((import.finish(summary.disk_bytes).await?, summary, checksum))
     };
     match filled.await {
-        Ok((bytes, summary)) => Ok(Imported {
+        Ok((bytes, summary, data_checksum)) => Ok(Imported {
             volume: name.to_owned(),
             bytes,
             block_bytes,
             format: summary.format.to_string(),
             image_bytes: summary.image_bytes,
             sha256: summary.sha256,
+            data_checksum,
             warnings: summary
                 .warnings
                 .iter()
@@ -139,18 +145,26 @@ pub async fn import(
 async fn copy(
     import: &mut Import<'_>,
     mut reader: Reader,
+    mut checksum: Option<DataChecksum>,
     label: &str,
     observer: &impl Observer,
-) -> Result<Summary> {
+) -> Result<(Summary, Option<String>)> {
     import.check_room(observer).await?;
     let mut next = Some(Vec::<(u64, Vec<u8>)>::new());
     while let Some(chunks) = next {
         let end = chunks.last().map_or(0, |(at, _)| at + 1).max(reader.position());
-        let reading = read(label, move || Ok((reader.next_chunks(BATCH_CHUNKS)?, reader)));
-        ((next, reader), ()) = tokio::try_join!(reading, import.write(chunks, end))?;
+        let reading = read(label, move || {
+            let next = reader.next_chunks(BATCH_CHUNKS)?;
+            if let Some((checksum, chunks)) = checksum.as_mut().zip(next.as_ref()) {
+                checksum.update(chunks);
+            }
+            Ok((next, reader, checksum))
+        });
+        ((next, reader, checksum), ()) = tokio::try_join!(reading, import.write(chunks, end))?;
         observer.progress(end, reader.disk_bytes());
     }
-    read(label, move || reader.finish()).await
+    let summary = read(label, move || reader.finish()).await?;
+    Ok((summary, checksum.as_ref().map(DataChecksum::finish)))
 }
 
 /// An image that was written.
@@ -160,13 +174,16 @@ pub struct Exported {
     pub bytes: u64,
     /// The size of the volume's blocks.
     pub block_bytes: u32,
-    /// Its SHA-256, unless it was not asked for.
+    /// Its SHA-256, unless it was declined or the image has more than 8 GiB of holes.
     pub sha256: Option<String>,
+    /// As in [`Imported`].
+    pub data_checksum: Option<String>,
 }
 
 struct ImageFile<'a> {
     path: &'a Path,
     writer: Option<Writer>,
+    checksum: Option<DataChecksum>,
 }
 
 impl ImageFile<'_> {
@@ -191,14 +208,15 @@ impl ImageFile<'_> {
 
 impl Sink for ImageFile<'_> {
     async fn write(&mut self, parts: Vec<(u64, Vec<u8>)>) -> Result<()> {
-        let mut writer = self.take();
+        let (mut writer, mut checksum) = (self.take(), self.checksum.take());
         let write = move || {
-            parts
-                .iter()
-                .try_for_each(|(at, data)| writer.write(*at, data))
-                .map(|()| writer)
+            parts.iter().try_for_each(|(at, data)| writer.write(*at, data))?;
+            if let Some(checksum) = &mut checksum {
+                checksum.update(&parts);
+            }
+            Ok((Some(writer), checksum))
         };
-        self.writer = Some(self.run(write).await?);
+        (self.writer, self.checksum) = self.run(write).await?;
         Ok(())
     }
 }
@@ -216,7 +234,11 @@ pub async fn export(
     let work = async {
         let contents = export.open().await?;
         let bytes = contents.size_bytes();
-        let mut file = ImageFile { path, writer: None };
+        let mut file = ImageFile {
+            path,
+            writer: None,
+            checksum: (!no_checksum).then(DataChecksum::default),
+        };
         let path = path.to_owned();
         file.writer = Some(
             file.run(move || Writer::create(&path, bytes, overwrite, no_checksum))
@@ -229,6 +251,7 @@ pub async fn export(
             bytes,
             block_bytes: export.block_bytes,
             sha256: file.run(move || writer.finish()).await?,
+            data_checksum: file.checksum.as_ref().map(DataChecksum::finish),
         })
     };
     let exported = unless_interrupted(observer, work).await;

@@ -4,6 +4,7 @@
 //! Nothing is left half done under its final name. The futures are not `Send`.
 
 pub mod backup;
+mod data_checksum;
 pub mod export;
 pub mod image;
 pub mod import;
@@ -47,12 +48,3 @@ async fn unless_interrupted<T>(observer: &dyn Observer, work: impl Future<Output
 
 /// Reads or writes in flight.
 const DEPTH: usize = 8;
-
-/// Whether all bytes are zero.
-#[must_use]
-pub fn is_zero(bytes: &[u8]) -> bool {
-    static ZEROES: [u8; 4096] = [0; 4096];
-    bytes
-        .chunks(ZEROES.len())
-        .all(|part| *part == ZEROES[..part.len()])
-}

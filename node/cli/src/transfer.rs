@@ -41,7 +41,7 @@ pub(crate) struct ImportArgs {
     /// The exact length of the input. A pipe that ends earlier or later then fails the import.
     #[arg(long, value_name = "BYTES")]
     pub(crate) length: Option<u64>,
-    /// Print no SHA-256, so that holes take no time.
+    /// Compute and print no checksums.
     #[arg(long, conflicts_with = "checksum")]
     pub(crate) no_checksum: bool,
     /// Import an image that looks incomplete or was not closed. Without --format, also import the bytes unchanged,
@@ -58,7 +58,7 @@ pub(crate) struct ExportArgs {
     pub(crate) source: String,
     /// The raw image to write, as a sparse file, or - for standard output.
     pub(crate) file: PathBuf,
-    /// Print no SHA-256, so that holes take no time.
+    /// Compute and print no checksums.
     #[arg(long)]
     pub(crate) no_checksum: bool,
     /// Overwrite a file or block device that exists, unless it is in use.
@@ -113,10 +113,10 @@ fn hold(path: &Path, purpose: Use) -> weft_client::Result<Hold> {
     })
 }
 
-fn checksum_line(sha256: Option<&String>) -> String {
-    sha256
-        .map(|sum| format!("SHA-256 of the image: {sum}\n"))
-        .unwrap_or_default()
+fn checksum_lines(sha256: Option<&String>, data_checksum: Option<&String>) -> String {
+    let image = sha256.map(|sum| format!("SHA-256 of the image: {sum}\n"));
+    let data = data_checksum.map(|sum| format!("checksum of the data: {sum}\n"));
+    image.into_iter().chain(data).collect()
 }
 
 impl Session {
@@ -176,7 +176,7 @@ impl Session {
             format!(
                 "volume {name} imported, {size}, from {}, with blocks of {} bytes\n",
                 imported.format, imported.block_bytes
-            ) + &checksum_line(imported.sha256.as_ref())
+            ) + &checksum_lines(imported.sha256.as_ref(), imported.data_checksum.as_ref())
         });
         Ok(())
     }
@@ -205,15 +205,16 @@ impl Session {
             bytes,
             block_bytes,
             sha256,
-            ..
+            data_checksum,
         } = exported;
         let result = json!({
             "volume": volume, "snapshot": snapshot, "bytes": bytes, "block_bytes": block_bytes, "sha256": sha256,
+            "data_checksum": data_checksum,
         });
         let text = format!(
             "{source} exported, {}, with blocks of {block_bytes} bytes\n",
             format_bytes(bytes)
-        ) + &checksum_line(sha256.as_ref());
+        ) + &checksum_lines(sha256.as_ref(), data_checksum.as_ref());
         match (is_piped, self.output.json) {
             (true, true) => eprintln!("{result}"),
             (true, false) => eprint!("{text}"),

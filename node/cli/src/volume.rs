@@ -117,9 +117,9 @@ pub(crate) enum VolumeCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Create a volume from a raw, qcow2 or VMDK image, and print the SHA-256 of the file.
+    /// Create a volume from a raw, qcow2 or VMDK image, and print its checksums.
     Import(ImportArgs),
-    /// Write a volume or a snapshot to a raw image, and print the SHA-256 of its contents.
+    /// Write a volume or a snapshot to a raw image, and print its checksums.
     Export(ExportArgs),
     /// Show a volume with its owner, its allowed and connected hosts, and `nvme connect` commands.
     Show {

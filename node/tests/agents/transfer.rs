@@ -64,9 +64,11 @@ fn an_image_comes_back_as_it_went_in_through_files_and_pipes() {
     assert!(child.wait().unwrap().success());
 
     image.resize(41 << 20, 0);
+    let exported = run(&agents, &format!("volume export a {copy}"));
+    assert_eq!(exported["sha256"], sha256(&image));
     assert_eq!(
-        run(&agents, &format!("volume export a {copy}"))["sha256"],
-        sha256(&image)
+        exported["data_checksum"].as_str().unwrap(),
+        imported["data_checksum"]
     );
     assert!(fs::read(&copy).unwrap() == image);
     assert!(

@@ -158,3 +158,30 @@ fn input_error_is_neither_damage_nor_the_end() {
         );
     }
 }
+
+#[test]
+fn only_short_holes_are_hashed() {
+    for (name, bytes) in [
+        ("x", 5 << 20),
+        ("x", 1 << 40),
+        ("small.qcow2", 9 << 20),
+        ("small.qcow2", 1 << 40),
+    ] {
+        let mut image = if name == "x" { vec![7; 600] } else { fixture(name) };
+        let file = tempfile::tempfile().unwrap();
+        file.write_all_at(&image, 0).unwrap();
+        file.write_all_at(&[1], bytes - 1).unwrap();
+        let mut options = named(name);
+        options.no_checksum = false;
+        let expected = (bytes < 1 << 30).then(|| {
+            image.resize(bytes as usize - 1, 0);
+            image.push(1);
+            hex::encode(digest(&SHA256, &image))
+        });
+        assert_eq!(
+            import(Input::File(file), options).unwrap().summary.sha256,
+            expected,
+            "{name}, {bytes}"
+        );
+    }
+}

@@ -37,7 +37,7 @@ fn file_and_pipe_get_the_same_bytes() {
 fn file_is_sparse_private_and_appears_when_complete() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("x");
-    let mut writer = Writer::create(&path, 1 << 40, false, true).unwrap();
+    let mut writer = Writer::create(&path, 1 << 40, false, false).unwrap();
     writer.write(1 << 39, b"data").unwrap();
     assert!(!path.exists());
     assert_eq!(writer.finish().unwrap(), None);
