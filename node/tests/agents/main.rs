@@ -32,6 +32,7 @@ mod external_drives;
 mod fabric;
 mod filters;
 mod fixtures;
+mod forming;
 mod full_pool;
 mod ghost_writes;
 mod guests;

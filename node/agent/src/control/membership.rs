@@ -13,7 +13,7 @@ use weft_proto::id::{ClusterId, HostId, NodeId};
 use weft_security::{Denial, Identity, JoinToken};
 use weft_state::Command;
 use weft_state::command::{NewPool, Refusal, Reply};
-use weft_state::map::{Cluster, DomainLevel, DriveClass, Settings};
+use weft_state::map::{Cluster, DomainLevel, Drive, DriveClass, DriveHome, DriveState, NodeState, Settings};
 use weft_state::rule::PlacementCommand;
 use weft_state::security::PublicKey;
 
@@ -29,6 +29,10 @@ const DEFAULT_POOL: &str = "default";
 
 /// How long a repeated `init` or `join` waits for a leader to confirm the membership. Several elections fit in.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long `init` and `join` wait for the new node to serve. That usually takes less than a second.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
+const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl ControlPlane {
     /// Creates a new cluster.
@@ -75,6 +79,7 @@ impl ControlPlane {
             service: Some(service),
         })
         .await?;
+        self.wait_until_settled().await;
         Ok(reply)
     }
 
@@ -233,11 +238,42 @@ impl ControlPlane {
         self.data_dir.write_identity(&identity).await?;
         self.security.adopt(&security);
         self.start_cluster_services(identity).await?;
+        self.wait_until_settled().await;
         Ok(JoinReply {
             cluster_id: cluster.id.to_string(),
             node_id: node.0,
             already_member: false,
         })
+    }
+
+    /// Waits until this new node serves its drives, and the cluster has the voters that it can have, so that the next
+    /// `weft status` shows no fault. The node is a member whether or not that happens within [`SETTLE_TIMEOUT`].
+    async fn wait_until_settled(&self) {
+        let Some(Membership { identity, client, .. }) = &self.membership else {
+            return;
+        };
+        let is_settled = async || {
+            let map = self.inspector.served_map().await;
+            let is_own = |drive: &&Drive| {
+                drive.home == DriveHome::Node(identity.node) && drive.state == DriveState::Online
+            };
+            let voters = usize::from(map.cluster.as_ref()?.settings.voters);
+            let can_have_voters =
+                map.nodes.len() >= voters && map.nodes.values().all(|node| node.state == NodeState::Up);
+            Some(
+                map.drives
+                    .values()
+                    .filter(is_own)
+                    .all(|drive| map.in_service(drive))
+                    && (!can_have_voters || client.status().await.ok()?.voters.len() >= voters),
+            )
+        };
+        let settled = async {
+            while is_settled().await != Some(true) {
+                tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(SETTLE_TIMEOUT, settled).await;
     }
 
     /// Handles `weft init` on an agent that is in a cluster. It changes nothing.
