@@ -15,7 +15,7 @@ mod plan;
 mod quarantine;
 mod rebalance;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod volume;
 
 use std::cell::{Cell, RefCell};
@@ -206,7 +206,13 @@ impl Ownership {
             };
             engine.set_avoided_drives(slow.clone());
             let state = volumes.entry(id).or_insert_with(|| {
-                healer.planned_with.set(None);
+                if engine
+                    .band_usage()
+                    .iter()
+                    .any(|usage| usage.sealed && usage.holds_data)
+                {
+                    healer.planned_with.set(None);
+                }
                 VolumeHealer::new(engine)
             });
             let had_repairs = state.has_repairs();
@@ -341,7 +347,7 @@ impl Ownership {
 
     /// Plans a batch of moves in each pool that is unevenly full. The leader grants this incarnation no move to the
     /// `avoided` drives. Returns `false` if the plan had to leave out such a drive, a drive with a pending registration, or
-    /// moves that are not due yet.
+    /// moves that are paused.
     fn plan_moves(&self, map: &ClusterMap, load: &ClusterLoad, avoided: &[DriveId]) -> bool {
         let (healer, now) = (self.healer(), self.parts().env.now());
         let incarnation = self.parts().fabric.identity().incarnation;
@@ -363,8 +369,8 @@ impl Ownership {
             let Some(mut balance) = Balance::of(map, pool, &load.fills) else {
                 continue;
             };
-            let is_due = trigger.update(now, &balance);
-            // After a change of drives or owners, moves that are delayed or paused still count as work.
+            let is_due = trigger.update(now, &balance, is_unplanned);
+            // After a change of drives or owners, moves that are paused still count as work.
             if !(is_due || is_unplanned && balance.is_uneven()) {
                 continue;
             }

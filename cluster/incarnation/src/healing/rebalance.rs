@@ -17,7 +17,7 @@ use super::plan::{Action, Reason, Task};
 /// Rebalancing starts when a drive differs from the mean by more than this share of the mean.
 const TOLERANCE: f64 = 0.05;
 
-/// A difference has to last this long, since new bands, which prefer empty drives, often even it out.
+/// A difference that arises by itself has to last this long, since new bands, which prefer empty drives, often even it out.
 const IMBALANCE_DELAY: Duration = Duration::from_secs(60);
 
 /// A drive that is less full than this share of the mean is new, and is filled without waiting.
@@ -151,15 +151,15 @@ pub(super) struct Trigger {
 }
 
 impl Trigger {
-    /// Whether to move chunks now.
-    pub(super) fn update(&mut self, now: Timestamp, balance: &Balance) -> bool {
+    /// Whether to move chunks now. After a change of drives or owners an operator may be waiting, so there is no delay.
+    pub(super) fn update(&mut self, now: Timestamp, balance: &Balance, follows_change: bool) -> bool {
         if balance.is_paused {
             return false;
         }
         self.uneven_since = balance.is_uneven().then(|| self.uneven_since.unwrap_or(now));
         let has_lasted = self
             .uneven_since
-            .is_some_and(|since| now.since(since) >= IMBALANCE_DELAY);
+            .is_some_and(|since| follows_change || now.since(since) >= IMBALANCE_DELAY);
         self.is_running |= has_lasted || balance.shares().any(|share| share < NEW_DRIVE_SHARE);
         self.is_running
     }

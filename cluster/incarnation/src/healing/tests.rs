@@ -28,7 +28,7 @@ const OWNER: IncarnationId = IncarnationId(1);
 const MIB: u64 = 1 << 20;
 
 /// A map with one drive on each node, and a volume of 2+2.
-fn map(nodes: u32) -> ClusterMap {
+pub(crate) fn map(nodes: u32) -> ClusterMap {
     let mut state = ClusterState::default();
     let mut apply = |command| drop(state.apply(command).accepted().unwrap());
     apply(Command::Init(Cluster {
@@ -360,18 +360,21 @@ fn rebalancing_starts_at_once_for_a_new_drive_and_otherwise_when_a_difference_la
     };
     let starts = |last, seconds| {
         let (mut trigger, balance) = (Trigger::default(), balance(&map, last).unwrap());
-        trigger.update(Timestamp(0), &balance);
-        trigger.update(Timestamp(0).after(Duration::from_secs(seconds)), &balance)
+        trigger.update(Timestamp(0), &balance, false);
+        trigger.update(Timestamp(0).after(Duration::from_secs(seconds)), &balance, false)
     };
     assert_eq!(
         [starts(0, 0), starts(90, 59), starts(90, 60), starts(96, 3600)],
         [true, false, true, false]
     );
+    let starts_after_change =
+        |last| Trigger::default().update(Timestamp(0), &balance(&map, last).unwrap(), true);
+    assert_eq!([90, 96].map(starts_after_change), [true, false]);
     set_state(&mut map, 1, DriveState::Offline);
     let mut trigger = Trigger::default();
     let paused = balance(&map, 0).unwrap();
     assert!(paused.is_uneven());
     for seconds in [0, 3600] {
-        assert!(!trigger.update(Timestamp(0).after(Duration::from_secs(seconds)), &paused));
+        assert!(!trigger.update(Timestamp(0).after(Duration::from_secs(seconds)), &paused, true));
     }
 }
