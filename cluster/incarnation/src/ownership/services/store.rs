@@ -1,5 +1,7 @@
 //! Runs the passes of a store that is served here, and gives passes the blocks of this node's volumes.
 
+mod until_deleted;
+
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -19,6 +21,7 @@ use weft_volume::engine::Engine;
 use weft_volume::error::VolumeError;
 use weft_volume::seams::Env;
 
+use self::until_deleted::UntilDeleted;
 use super::{Ownership, Served};
 use crate::healing::budget::Unslotted;
 
@@ -69,8 +72,14 @@ impl Served {
     async fn run_pass(&self, map: std::sync::Arc<ClusterMap>, number: u64) -> Result<Outcome, VolumeError> {
         let resources = &self.ownership.parts.resources;
         let members = map.members_of(self.volume);
-        let members =
-            BTreeMap::from_iter(members.filter_map(|member| Some((member.id, resources.blocks(member.id)?))));
+        let members = BTreeMap::from_iter(members.filter_map(|member| {
+            let blocks = UntilDeleted {
+                blocks: resources.blocks(member.id)?,
+                volume: member.id,
+                map: Rc::clone(&self.ownership.parts.map),
+            };
+            Some((member.id, Rc::new(blocks) as Rc<dyn Blocks>))
+        }));
         drop(map);
         let is_wanted = || {
             let map = self.ownership.map();
