@@ -77,6 +77,8 @@ pub(crate) struct BandState {
     pub(crate) is_displaced: Cell<bool>,
     /// Whether one of the band's drives is a rotating disk.
     pub(crate) has_hdd: Cell<bool>,
+    /// Whether a gathered read has failed. The cause may be a bad sector in the band's garbage, which nothing repairs.
+    pub(crate) has_failed_gather: Cell<bool>,
     pub(crate) zones: Cell<ZoneState>,
     /// Columns on zoned drives that accept no more stripes of this band.
     pub(crate) dropped: Cell<ColumnSet>,
@@ -203,6 +205,7 @@ impl BandState {
             tier: Cell::new(Tier::Capacity),
             is_displaced: Cell::new(false),
             has_hdd: Cell::new(false),
+            has_failed_gather: Cell::new(false),
             zones: Cell::new(ZoneState::None),
             dropped: Cell::new(ColumnSet::NONE),
         })

@@ -53,7 +53,7 @@ pub(crate) async fn read_scattered(core: &Rc<Core>, blocks: &[(Lba, MapEntry)]) 
         first: *block,
         count: block.1.packing.rows(),
     });
-    let read = gather(core, wanted, Gaps::MayBeRead, |_, _, _| true).await;
+    let read = gather(core, wanted, |_, _, _| true).await;
     let verify = |((lba, entry), rows): (&(Lba, MapEntry), Option<Bytes>)| {
         let stored = entry.stored_in(&rows?, entry.row);
         (block_crc(core.volume, *lba, entry.sequence, &stored) == entry.crc).then_some(stored)
@@ -69,13 +69,11 @@ pub(super) fn is_worth_gathering(extents: impl ExactSizeIterator<Item = Rows>) -
 
 /// Returns the unverified contents of each of `extents`, or `None` for an extent that the caller has to read. Extents that
 /// go through the read cache or lie on a slow drive are left to the caller.
-///
-/// Gaps are skipped: nothing repairs a bad sector that holds only garbage, so the sector would delay every repetition of the read.
 pub(super) async fn gather_for_host(
     core: &Rc<Core>,
     extents: impl ExactSizeIterator<Item = Rows>,
 ) -> List<Option<Bytes>> {
-    gather(core, extents, Gaps::Skipped, |lba, band, drive| {
+    gather(core, extents, |lba, band, drive| {
         cached::cache_for(core, band, lba).is_none() && !core.health.slow.reads_slowly(drive)
     })
     .await
@@ -85,7 +83,6 @@ pub(super) async fn gather_for_host(
 async fn gather(
     core: &Rc<Core>,
     wanted: impl ExactSizeIterator<Item = Rows>,
-    gaps: Gaps,
     is_gathered: impl Fn(Lba, &BandState, DriveId) -> bool,
 ) -> List<Option<Bytes>> {
     let mut found: List<Option<Bytes>> = (0..wanted.len()).map(|_| None).collect();
@@ -108,7 +105,7 @@ async fn gather(
     located.sort_unstable_by_key(|rows| (rows.drive, rows.byte_offset));
     let by_drive = located.chunk_by(|one, next| one.drive == next.drive);
     let reads: List<_> = by_drive
-        .map(|rows| PooledFuture::new(read_drive(Rc::clone(core), rows.into(), gaps)))
+        .map(|rows| PooledFuture::new(read_drive(Rc::clone(core), rows.into())))
         .collect();
     for (index, bytes) in all(reads.into_iter()).await.into_iter().flatten().flatten() {
         found[index] = Some(bytes);
@@ -117,7 +114,7 @@ async fn gather(
 }
 
 /// Reads `rows` of one drive, which are in ascending order. Returns the index and the contents of the rows that were read.
-async fn read_drive(core: Rc<Core>, rows: List<Located>, gaps: Gaps) -> Option<List<(usize, Bytes)>> {
+async fn read_drive(core: Rc<Core>, rows: List<Located>) -> Option<List<(usize, Bytes)>> {
     let drive = rows.first()?.drive;
     if core.health.is_suspect(drive) {
         return None;
@@ -136,6 +133,11 @@ async fn read_drive(core: Rc<Core>, rows: List<Located>, gaps: Gaps) -> Option<L
         length,
     };
     let merged = Spans::merge(ranges, limits);
+    let gaps = if rows.iter().any(|rows| rows.band.has_failed_gather.get()) {
+        Gaps::Skipped
+    } else {
+        Gaps::MayBeRead
+    };
     let timeout = read_limit(&core, &rows[0].band);
     let read_command = |spans: &[LbaRange]| {
         PooledFuture::new(read_spans(
@@ -153,8 +155,12 @@ async fn read_drive(core: Rc<Core>, rows: List<Located>, gaps: Gaps) -> Option<L
         .collect();
     let spans: List<Option<Bytes>> = all(commands.into_iter()).await.into_iter().flatten().collect();
     let parts = rows.iter().zip(merged.parts(info.block_bytes));
-    let read =
-        parts.filter_map(|(rows, (span, bytes))| Some((rows.index, spans[span].as_ref()?.slice(bytes))));
+    let read = parts.filter_map(|(rows, (span, bytes))| {
+        rows.band
+            .has_failed_gather
+            .update(|has_failed| has_failed || spans[span].is_none());
+        Some((rows.index, spans[span].as_ref()?.slice(bytes)))
+    });
     Some(read.collect())
 }
 

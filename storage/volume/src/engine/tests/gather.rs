@@ -87,7 +87,32 @@ fn gathered_blocks_are_served_around_a_drive_that_fails_or_hangs() {
 }
 
 #[test]
-fn a_host_read_does_not_touch_a_bad_sector_that_holds_only_garbage() {
+fn a_host_read_spans_the_gaps_that_overwrites_have_left() {
+    let mut fixture = scattered(Compression::Off);
+    fixture.write(512, &Vec::from_iter(1..=256)).unwrap();
+    // The new blocks lie far apart, as after a day of random writes.
+    let overwritten = Vec::from_iter((512..768).step_by(5));
+    for lba in &overwritten {
+        fixture.write_all(&Vec::from_iter(
+            (1024..1064).chain([*lba]).map(|other| (other, *lba)),
+        ));
+    }
+    let reads = || {
+        (1..=6)
+            .map(|drive| fixture.world.drive(DriveId(drive)).reads())
+            .sum::<u64>()
+    };
+    fixture.world.run_for(std::time::Duration::from_secs(10)).unwrap();
+    fixture.check(512, 256);
+    let before = reads();
+    fixture.check(512, 256);
+    let reads = reads() - before;
+    // Without spanning, each overwritten block and each run between two of them takes a read.
+    assert!(reads <= overwritten.len() as u64 + 16, "{reads} reads");
+}
+
+#[test]
+fn a_bad_sector_that_holds_only_garbage_delays_only_one_host_read() {
     let mut fixture = scattered(Compression::Off);
     let fills = Vec::from_iter(1..=256);
     fixture.write(512, &fills).unwrap();
@@ -97,6 +122,12 @@ fn a_host_read_does_not_touch_a_bad_sector_that_holds_only_garbage() {
     for (drive, block) in garbage {
         fixture.world.drive(drive).set_read_error(block);
     }
+    fixture.check(512, 256);
+    let stats = fixture.engine.stats();
+    assert_eq!(
+        (stats.reconstructed, stats.repaired, stats.drives_suspected),
+        (0, 0, 0)
+    );
     let before = fixture.engine.stats().drive_reads;
     fixture.check(512, 256);
     let reads = fixture.engine.stats().drive_reads - before;
