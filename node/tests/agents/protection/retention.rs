@@ -32,6 +32,11 @@ fn a_move_is_judged_with_the_labels_that_the_same_command_sets() {
 fn a_volume_operator_is_not_warned_of_backups_that_go_on() {
     let folder = folder();
     let agents = site(folder.path(), 3, true);
+    let credential = folder.path().join("tenant.pem").display().to_string();
+    run(
+        &agents,
+        &format!("credential create tenant --role volume-operator --pool default --out {credential}"),
+    );
     for tier in ["silver", "gold"] {
         run(
             &agents,
@@ -39,14 +44,9 @@ fn a_volume_operator_is_not_warned_of_backups_that_go_on() {
         );
         run(
             &agents,
-            &format!("volume create {tier} --size 1MiB --label tier={tier}"),
+            &format!("--credential {credential} volume create {tier} --size 1MiB --label tier={tier}"),
         );
     }
-    let credential = folder.path().join("tenant.pem").display().to_string();
-    run(
-        &agents,
-        &format!("credential create tenant --role volume-operator --pool default --out {credential}"),
-    );
     let changed = run(
         &agents,
         &format!("--credential {credential} volume set silver --label tier=gold"),
