@@ -336,7 +336,8 @@ mod tests {
     fn the_trail_names_the_volumes_that_a_comparison_finds() {
         let (mut cluster, volume, _) = Checked::serving();
         let mut versions = MapVersions::new(Arc::new(cluster.state.map.clone()));
-        let (mut maps, name) = (Vec::new(), cluster.state.map.volumes[&volume].name.clone());
+        let name = cluster.state.map.volumes[&volume].name.clone();
+        let mut maps = Vec::new();
         for round in 0..70 {
             let size_bytes = cluster.state.map.volumes[&volume].size_bytes + 4096;
             let command = match round {

@@ -174,7 +174,7 @@ pub struct Exported {
     pub bytes: u64,
     /// The size of the volume's blocks.
     pub block_bytes: u32,
-    /// Its SHA-256, unless it was declined or the image has more than 8 GiB of holes.
+    /// The SHA-256 of the image, unless the caller has declined it or the image has more than 8 GiB of holes.
     pub sha256: Option<String>,
     /// As in [`Imported`].
     pub data_checksum: Option<String>,
@@ -208,7 +208,8 @@ impl ImageFile<'_> {
 
 impl Sink for ImageFile<'_> {
     async fn write(&mut self, parts: Vec<(u64, Vec<u8>)>) -> Result<()> {
-        let (mut writer, mut checksum) = (self.take(), self.checksum.take());
+        let mut writer = self.take();
+        let mut checksum = self.checksum.take();
         let write = move || {
             parts.iter().try_for_each(|(at, data)| writer.write(*at, data))?;
             if let Some(checksum) = &mut checksum {

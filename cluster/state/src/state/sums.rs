@@ -39,7 +39,7 @@ type ByClass = [u64; DriveClass::BY_SPEED.len()];
 struct Shares {
     own: Share,
     fast: Option<Share>,
-    /// The hashes of its names, its NQN, its UUID and its lineage. Some may be equal.
+    /// The hashes of the volume's names, NQN, UUID and lineage. Some hashes may be equal.
     keys: [u64; 6],
 }
 
@@ -66,7 +66,7 @@ fn role_of(drive: &Drive) -> DriveRole {
 }
 
 impl Volume {
-    /// Returns its name, its name before its deletion, and the name that it gets when it is finished.
+    /// Returns the volume's name, the name before a deletion, and the final name of an unfinished volume.
     pub(crate) fn names(&self) -> [&String; 3] {
         let former = self.services.deletion().map(|trashed| &trashed.name);
         let future = self.services.filling.as_ref().map(|filling| &filling.name);
