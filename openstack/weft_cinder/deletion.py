@@ -22,8 +22,8 @@ def delete(api: Client, name: str) -> None:
     target = path("volumes", name)
     info = api.find("GET", target)
     if info is not None and info["state"] != "deleting":
-        if kept := [one["name"] for one in api.items(f"{target}/snapshots") if not is_disposable(one)]:
-            raise _busy(name, f"it has the snapshots {', '.join(kept)}; run `weft snapshot delete {name} NAME` first")
+        if kept := [one for one in api.items(f"{target}/snapshots") if not is_disposable(one)]:
+            raise _busy(name, _why_kept(name, kept))
         if info["allowed_hosts"]:
             # Cinder deletes only detached volumes, but a reset of their state detaches them without the driver.
             LOG.warning("Volume %s is deleted, so the hosts %r lose their access.", name, info["allowed_hosts"])
@@ -80,6 +80,15 @@ def _force(api: Client, name: str) -> None:
         if info is None or info["state"] == "deleting":
             return
     raise _busy(name, str(refusal))
+
+
+def _why_kept(name: str, snapshots: list[Json]) -> str:
+    names = ", ".join(snapshot["name"] for snapshot in snapshots)
+    reason = f"it has the snapshots {names}; run `weft snapshot delete {name} NAME` first"
+    for snapshot in snapshots:
+        for hold in snapshot["holds"]:
+            reason += f"; a hold keeps one of them until `weft snapshot release {name}@{snapshot['name']} {hold}`"
+    return reason
 
 
 def _busy(name: str, reason: str) -> Exception:
