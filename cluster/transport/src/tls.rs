@@ -35,6 +35,9 @@ const BATCH_BYTES: usize = 256 << 10;
 /// Content type, version and length (RFC 8446, section 5.1).
 const RECORD_HEADER_BYTES: usize = 5;
 
+/// The first byte of every record after the handshake, whatever the record contains (RFC 8446, section 5.2).
+const OPAQUE_TYPE: u8 = 23;
+
 thread_local! {
     /// Ciphertext between the socket and rustls, which would read the socket in pieces of 4 KiB. Empty between calls.
     static CIPHERTEXT: RefCell<Box<[u8]>> = RefCell::new(vec![0; BATCH_BYTES].into());
@@ -145,12 +148,7 @@ fn into_stream(socket: TcpStream, mut session: Connection) -> io::Result<Stream>
         Some(ALPN_TCP) => Ok(Stream::Tcp(socket)),
         Some(ALPN_TLS) => {
             session.set_buffer_limit(Some(BATCH_BYTES));
-            let records = Records {
-                session,
-                position: RecordPosition::default(),
-                plaintext_bytes: 0,
-                is_ended: false,
-            };
+            let records = Records::new(session)?;
             Ok(Stream::Layered(Box::new(TlsStream { socket, records })))
         }
         _ => Err(io::Error::new(
@@ -167,6 +165,11 @@ struct TlsStream {
     records: Records,
 }
 
+/// The session, which is given one record at a time.
+///
+/// Whenever its buffer is empty, rustls 0.23 shrinks that buffer to 4 KiB, and then grows, copies and zeroes it again in
+/// steps of 4 KiB. To keep the buffer, rustls gets each record's first byte in advance: it is always [`OPAQUE_TYPE`]. More
+/// of the next record would have to be moved to the front of the buffer.
 struct Records {
     session: Connection,
     position: RecordPosition,
@@ -177,6 +180,17 @@ struct Records {
 }
 
 impl Records {
+    fn new(session: Connection) -> io::Result<Self> {
+        let mut records = Self {
+            session,
+            position: RecordPosition::default(),
+            plaintext_bytes: 0,
+            is_ended: false,
+        };
+        records.feed(&[OPAQUE_TYPE])?;
+        Ok(records)
+    }
+
     fn has_result(&self) -> bool {
         self.plaintext_bytes > 0 || self.is_ended
     }
@@ -184,16 +198,25 @@ impl Records {
     /// Returns how much ciphertext to read for `spare`. At most the record that was begun earlier may be left over, since
     /// rustls holds no more. That record is read in one piece, however little room there is.
     fn read_bytes(&self, spare: &[u8]) -> usize {
-        spare.len().max(self.position.missing).min(BATCH_BYTES)
+        spare.len().max(self.position.missing()).min(BATCH_BYTES)
     }
 
     /// Writes the plaintext of the records that `ciphertext` completes to `spare`, and returns its length. The ciphertext
     /// must be no longer than [`Self::read_bytes`].
     fn decrypt(&mut self, mut ciphertext: &[u8], spare: &mut [u8]) -> io::Result<usize> {
-        self.position.advance(ciphertext);
         let mut filled = 0;
         while !ciphertext.is_empty() && !self.is_ended {
-            self.session.read_tls(&mut ciphertext)?;
+            let starts_record = self.position.is_boundary();
+            if starts_record && ciphertext[0] != OPAQUE_TYPE {
+                let message = "received a TLS record that is not encrypted";
+                return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+            }
+            let (part, rest) = ciphertext.split_at(self.position.advance(ciphertext));
+            ciphertext = rest;
+            self.feed(&part[usize::from(starts_record)..])?;
+            if self.position.is_boundary() {
+                self.feed(&[OPAQUE_TYPE])?;
+            }
             let state = self.session.process_new_packets();
             let state = state.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
             self.plaintext_bytes = state.plaintext_bytes_to_read();
@@ -201,6 +224,12 @@ impl Records {
             filled += self.take_plaintext(&mut spare[filled..])?;
         }
         Ok(filled)
+    }
+
+    /// Appends `ciphertext` to the buffer of rustls, which takes no bytes after a `close_notify`.
+    fn feed(&mut self, mut ciphertext: &[u8]) -> io::Result<()> {
+        while !ciphertext.is_empty() && self.session.read_tls(&mut ciphertext)? > 0 {}
+        Ok(())
     }
 
     fn take_plaintext(&mut self, spare: &mut [u8]) -> io::Result<usize> {
@@ -330,33 +359,38 @@ impl io::Write for Nonblocking<'_> {
 /// Follows the boundaries of the received records, because rustls does not tell whether it holds part of one.
 #[derive(Default)]
 struct RecordPosition {
-    /// Bytes seen of an incomplete header.
-    header_bytes: usize,
+    /// Bytes seen of an incomplete record, with its header.
+    seen: usize,
     /// The last two bytes of the header so far, which in the end are its length field.
     length: u16,
-    /// Bytes missing of the current record's body.
-    missing: usize,
 }
 
 impl RecordPosition {
-    fn advance(&mut self, mut bytes: &[u8]) {
-        loop {
-            let skipped = self.missing.min(bytes.len());
-            self.missing -= skipped;
-            let Some((byte, rest)) = bytes[skipped..].split_first() else {
-                return;
-            };
-            bytes = rest;
+    /// Passes over the prefix of `bytes` that belongs to the current record, and returns the length of that prefix.
+    fn advance(&mut self, bytes: &[u8]) -> usize {
+        let header = RECORD_HEADER_BYTES.saturating_sub(self.seen).min(bytes.len());
+        for byte in &bytes[..header] {
             self.length = self.length << 8 | u16::from(*byte);
-            self.header_bytes = (self.header_bytes + 1) % RECORD_HEADER_BYTES;
-            if self.header_bytes == 0 {
-                self.missing = self.length.into();
-            }
         }
+        self.seen += header;
+        let body = self.missing().min(bytes.len() - header);
+        self.seen += body;
+        if self.missing() == 0 {
+            self.seen = 0;
+        }
+        header + body
+    }
+
+    /// Returns how many bytes complete the header, or after the header the record.
+    fn missing(&self) -> usize {
+        if self.seen < RECORD_HEADER_BYTES {
+            return RECORD_HEADER_BYTES - self.seen;
+        }
+        RECORD_HEADER_BYTES + usize::from(self.length) - self.seen
     }
 
     fn is_boundary(&self) -> bool {
-        self.header_bytes == 0 && self.missing == 0
+        self.seen == 0
     }
 }
 
@@ -374,13 +408,16 @@ mod tests {
         ]
         .concat();
         for step in 1..=bytes.len() {
-            let (mut position, mut seen) = (RecordPosition::default(), 0);
-            for piece in bytes.chunks(step) {
-                position.advance(piece);
-                seen += piece.len();
-                let expected = [263, 268, 274].contains(&seen);
-                assert_eq!(position.is_boundary(), expected, "{seen} in steps of {step}");
+            let (mut position, mut seen, mut ends) = (RecordPosition::default(), 0, Vec::new());
+            for mut piece in bytes.chunks(step) {
+                while !piece.is_empty() {
+                    let len = position.advance(piece);
+                    piece = &piece[len..];
+                    seen += len;
+                    ends.extend(position.is_boundary().then_some(seen));
+                }
             }
+            assert_eq!(ends, [263, 268, 274], "in steps of {step}");
         }
     }
 }

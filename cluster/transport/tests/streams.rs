@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsConnector;
 use weft_block::stream::{ByteStream as _, Stream};
 use weft_buffer::BytesMut;
 use weft_proto::id::{ClusterId, NodeId};
@@ -169,18 +170,24 @@ fn a_close_is_seen_behind_unread_bytes_before_any_task_has_run() {
     });
 }
 
+/// Returns a server's TLS stream, the socket that leads to it, and its client's first record, which has 100 bytes of data.
+async fn withheld_record() -> (Stream, TcpStream, [u8; 122]) {
+    let ((client, mut near), (mut far, server)) = (sockets().await, sockets().await);
+    let (mut client, server) = tokio::select! {
+        pair = tls_pair((client, server), &[ALPN_TLS], &[ALPN_TLS]) => pair.unwrap(),
+        _ = tokio::io::copy_bidirectional(&mut near, &mut far) => panic!("the relay has ended"),
+    };
+    send(&mut client, &[7; 100]).await;
+    // Header, data, content type and tag.
+    let mut record = [0; 5 + 100 + 1 + 16];
+    near.read_exact(&mut record).await.unwrap();
+    (server, far, record)
+}
+
 #[test]
 fn an_incomplete_tls_record_is_unread_and_an_altered_one_ends_the_stream() {
     run(async {
-        let ((client, mut near), (mut far, server)) = (sockets().await, sockets().await);
-        let (mut client, mut server) = tokio::select! {
-            pair = tls_pair((client, server), &[ALPN_TLS], &[ALPN_TLS]) => pair.unwrap(),
-            _ = tokio::io::copy_bidirectional(&mut near, &mut far) => panic!("the relay has ended"),
-        };
-        send(&mut client, &[7; 100]).await;
-        // Header, data, content type and tag.
-        let mut record = [0; 5 + 100 + 1 + 16];
-        near.read_exact(&mut record).await.unwrap();
+        let (mut server, mut far, record) = withheld_record().await;
         far.write_all(&record[..121]).await.unwrap();
         let mut buffer = BytesMut::with_capacity(4096);
         poll_fn(|cx| server.poll_receive_ready(cx)).await.unwrap();
@@ -192,6 +199,55 @@ fn an_incomplete_tls_record_is_unread_and_an_altered_one_ends_the_stream() {
             .await
             .unwrap_err();
         assert_eq!((error.kind(), buffer.len()), (io::ErrorKind::InvalidData, 0));
+    });
+}
+
+#[test]
+fn a_tls_record_with_another_type_or_an_excessive_length_ends_the_stream() {
+    run(async {
+        for (index, byte) in [(0, 20), (0, 21), (0, 22), (0, 0), (3, 0xff)] {
+            let (mut server, mut far, mut record) = withheld_record().await;
+            record[index] = byte;
+            far.write_all(&record).await.unwrap();
+            let mut buffer = BytesMut::with_capacity(4096);
+            let received = poll_fn(|cx| server.poll_receive(cx, &mut buffer)).await;
+            let outcome = (received.unwrap_err().kind(), buffer.len());
+            assert_eq!(outcome, (io::ErrorKind::InvalidData, 0), "{byte} at {index}");
+        }
+    });
+}
+
+#[test]
+fn a_standard_tls_client_may_vary_its_records_update_its_keys_and_close() {
+    run(async {
+        let bytes: Vec<u8> = (0..400_000_u32).map(|index| (index % 251) as u8).collect();
+        for room in [7, 512, 16_383, 16_384, 16_385, 40_000, 1 << 20] {
+            let (node, (client, server)) = (node(), sockets().await);
+            let connector = TlsConnector::from(node.client_config(&[ALPN_TLS], None));
+            let (client, server) = tokio::join!(
+                connector.connect(server_name(), client),
+                tls::accept(server, node.server_config(&[ALPN_TLS]), |_| Ok(()))
+            );
+            let (mut client, mut server) = (client.unwrap(), server.unwrap().0);
+            assert_eq!(client.read_u8().await.unwrap(), 0, "the verdict");
+            let write = async {
+                for part in bytes.chunks(100_000) {
+                    let mut rest = part;
+                    for len in [1, 16_384, 24, 16_383, 4120, 3, 40_000, 23_085] {
+                        client.write_all(rest.split_off(..len).unwrap()).await.unwrap();
+                    }
+                    client.get_mut().1.refresh_traffic_keys().unwrap();
+                }
+                client.shutdown().await.unwrap();
+            };
+            let ((), received) = tokio::join!(write, receive(&mut server, bytes.len(), room));
+            assert!(received == bytes, "{room} bytes of room");
+            let mut buffer = BytesMut::with_capacity(64);
+            let end = poll_fn(|cx| server.poll_receive(cx, &mut buffer)).await;
+            assert_eq!(end.unwrap(), 0);
+            send(&mut server, b"x").await;
+            assert_eq!(client.read_u8().await.unwrap(), b'x');
+        }
     });
 }
 
