@@ -35,6 +35,9 @@ const BATCH_BYTES: usize = 256 << 10;
 /// Content type, version and length (RFC 8446, section 5.1).
 const RECORD_HEADER_BYTES: usize = 5;
 
+/// The most plaintext of one record (RFC 8446, section 5.1). While rustls holds more than this, it takes no ciphertext.
+const PLAINTEXT_BYTES_MAX: usize = 16 << 10;
+
 /// The first byte of every record after the handshake, whatever the record contains (RFC 8446, section 5.2).
 const OPAQUE_TYPE: u8 = 23;
 
@@ -195,14 +198,15 @@ impl Records {
         self.plaintext_bytes > 0 || self.is_ended
     }
 
-    /// Returns how much ciphertext to read for `spare`. At most the record that was begun earlier may be left over, since
-    /// rustls holds no more. That record is read in one piece, however little room there is.
+    /// Returns how much ciphertext to read for `spare`. The read goes a record beyond `spare`, because the last bytes that
+    /// fit can be decrypted only with the end of their record. At most [`PLAINTEXT_BYTES_MAX`] are left over.
     fn read_bytes(&self, spare: &[u8]) -> usize {
-        spare.len().max(self.position.missing()).min(BATCH_BYTES)
+        let bytes = (spare.len() + PLAINTEXT_BYTES_MAX).saturating_sub(self.position.seen);
+        bytes.max(self.position.missing()).min(BATCH_BYTES)
     }
 
     /// Writes the plaintext of the records that `ciphertext` completes to `spare`, and returns its length. The ciphertext
-    /// must be no longer than [`Self::read_bytes`].
+    /// must be no longer than [`Self::read_bytes`], and no earlier plaintext may be left.
     fn decrypt(&mut self, mut ciphertext: &[u8], spare: &mut [u8]) -> io::Result<usize> {
         let mut filled = 0;
         while !ciphertext.is_empty() && !self.is_ended {
@@ -246,16 +250,23 @@ impl Portable for TlsStream {
     }
 
     fn poll_receive_into(&mut self, cx: &mut Context<'_>, spare: &mut [u8]) -> Poll<io::Result<usize>> {
+        let held = self.records.take_plaintext(spare)?;
+        let spare = &mut spare[held..];
         CIPHERTEXT.with_borrow_mut(|scratch| {
-            while !self.records.has_result() {
+            while !spare.is_empty() && !self.records.is_ended {
                 let mut ciphertext = ReadBuf::new(&mut scratch[..self.records.read_bytes(spare)]);
-                ready!(Pin::new(&mut self.socket).poll_read(cx, &mut ciphertext))?;
-                let filled = self.records.decrypt(ciphertext.filled(), spare)?;
+                match Pin::new(&mut self.socket).poll_read(cx, &mut ciphertext) {
+                    Poll::Ready(Ok(())) => {}
+                    // After an error, the next read reports the end of the stream.
+                    _ if held > 0 => break,
+                    polled => ready!(polled)?,
+                }
+                let filled = held + self.records.decrypt(ciphertext.filled(), spare)?;
                 if filled > 0 || ciphertext.filled().is_empty() {
                     return Poll::Ready(Ok(filled));
                 }
             }
-            Poll::Ready(self.records.take_plaintext(spare))
+            Poll::Ready(Ok(held))
         })
     }
 }

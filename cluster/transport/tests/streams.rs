@@ -5,6 +5,7 @@
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::net::{SocketAddr, UdpSocket};
+use std::os::fd::AsFd as _;
 use std::task::{Context, Waker};
 use std::time::{Duration, Instant};
 
@@ -247,6 +248,25 @@ fn a_standard_tls_client_may_vary_its_records_update_its_keys_and_close() {
             assert_eq!(end.unwrap(), 0);
             send(&mut server, b"x").await;
             assert_eq!(client.read_u8().await.unwrap(), b'x');
+        }
+    });
+}
+
+/// The framer receives a long PDU in two steps: its header, and then the rest with the next header.
+#[test]
+fn each_step_of_a_long_pdu_takes_one_receive_over_tls() {
+    run(async {
+        let (client, server) = sockets().await;
+        let socket = server.as_fd().try_clone_to_owned().unwrap();
+        let pair = tls_pair((client, server), &[ALPN_TLS], &[ALPN_TLS]).await;
+        let (mut client, mut server) = pair.unwrap();
+        send(&mut client, &vec![7; 3 * 16_384]).await;
+        let unread = || rustix::io::ioctl_fionread(&socket).unwrap();
+        without_the_runtime("three records arrive", |_| unread() == 3 * (5 + 16_384 + 1 + 16));
+        for room in [512, 33_000] {
+            let (stream, mut spare) = (server.as_portable().unwrap(), vec![0; room]);
+            let received = poll_fn(|cx| stream.poll_receive_into(cx, &mut spare)).await;
+            assert_eq!(received.unwrap(), room);
         }
     });
 }
