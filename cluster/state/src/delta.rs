@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use weft_proto::id::{DriveId, IncarnationId, MapVersion, NodeId, VolumeId};
+use weft_proto::id::{DriveId, IncarnationId, MapVersion, NodeId, SnapshotId, VolumeId};
 
-use crate::ClusterMap;
 use crate::map::hosts::{Holder, HostRecord, ManagedAdapter, SecretStatus};
 use crate::map::{Drive, Incarnation, Node, Trail, Volume};
 use crate::state::journal::differing;
+use crate::{ClusterMap, Feature};
 
 pub use crate::state::journal::Changed;
 pub use view::{NodeView, ViewUpdate};
@@ -19,8 +19,8 @@ pub use view::{NodeView, ViewUpdate};
 /// Deltas that are kept to bring a former version up to date.
 const RECENT_MAX: usize = 1024;
 
-/// Hosts, snapshots, labels and registrants in those deltas together, some 10 MiB. A delta has its volumes whole, so a volume with many
-/// would otherwise be kept a thousand times.
+/// Hosts, snapshots, labels and registrants in those deltas together, some 10 MiB. A delta has all hosts of its
+/// volumes, so a volume with many would otherwise be kept a thousand times.
 const RECENT_ENTRIES_MAX: usize = 1 << 15;
 
 /// Deltas that are kept whatever their size, so that the spares can be brought up to date.
@@ -39,6 +39,22 @@ fn entries<'a, K: Ord + Clone + 'a, V: Clone>(
     keys.into_iter()
         .map(|key| (key.clone(), new.get(key).cloned()))
         .collect()
+}
+
+/// Returns the entries of the volumes `ids`. Those in `changed_snapshots` have only these snapshots.
+fn volume_entries(
+    ids: &BTreeSet<VolumeId>,
+    changed_snapshots: &BTreeMap<VolumeId, BTreeSet<SnapshotId>>,
+    new: &ClusterMap,
+) -> Entries<VolumeId, Volume> {
+    let mut volumes = entries(ids, &new.volumes);
+    for (id, volume) in &mut volumes {
+        if let (Some(volume), Some(changed)) = (volume, changed_snapshots.get(id)) {
+            let snapshots = &mut volume.services.snapshots;
+            snapshots.retain(|snapshot, _| changed.contains(snapshot));
+        }
+    }
+    volumes
 }
 
 fn patched<K: Ord + Clone, V: Clone>(mut table: BTreeMap<K, V>, entries: &Entries<K, V>) -> BTreeMap<K, V> {
@@ -135,6 +151,9 @@ pub struct MapDelta {
     incarnations: Entries<IncarnationId, Incarnation>,
     drives: Entries<DriveId, Drive>,
     volumes: Entries<VolumeId, Volume>,
+    /// The entries of these volumes have only these snapshots, without the deleted ones. Their other snapshots stay. Level 9.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    changed_snapshots: BTreeMap<VolumeId, BTreeSet<SnapshotId>>,
     secrets: Entries<Holder, SecretStatus>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     hosts: Entries<weft_proto::nqn::Nqn, HostRecord>,
@@ -146,13 +165,21 @@ impl MapDelta {
     /// `changed` must have every drive and volume that differs.
     #[must_use]
     pub fn new(old: &ClusterMap, new: &ClusterMap, changed: &Changed) -> Self {
+        let snapshots_of = |id: &VolumeId| {
+            let former = &old.volumes.get(id)?.services.snapshots;
+            let present = &new.volumes.get(id)?.services.snapshots;
+            let is_worthwhile = !former.is_empty() && new.supports(Feature::SnapshotChanges);
+            is_worthwhile.then(|| (*id, differing(former, present).into_iter().copied().collect()))
+        };
+        let changed_snapshots = changed.volumes.iter().filter_map(snapshots_of).collect();
         Self {
             from: old.version,
             head: new.head(),
             nodes: entries(differing(&old.nodes, &new.nodes), &new.nodes),
             incarnations: entries(differing(&old.incarnations, &new.incarnations), &new.incarnations),
             drives: entries(&changed.drives, &new.drives),
-            volumes: entries(&changed.volumes, &new.volumes),
+            volumes: volume_entries(&changed.volumes, &changed_snapshots, new),
+            changed_snapshots,
             secrets: entries(differing(&old.secrets, &new.secrets), &new.secrets),
             hosts: entries(differing(&old.hosts, &new.hosts), &new.hosts),
             adapters: entries(differing(&old.adapters, &new.adapters), &new.adapters),
@@ -175,7 +202,27 @@ impl MapDelta {
                 + services.labels.len()
                 + services.reservations.table.registrants().len()
         };
-        volumes.map(entries).sum()
+        let changed = self.changed_snapshots.values().map(BTreeSet::len);
+        volumes.map(entries).chain(changed).sum()
+    }
+
+    fn patched_volumes(&self, mut volumes: BTreeMap<VolumeId, Volume>) -> BTreeMap<VolumeId, Volume> {
+        for (id, volume) in &self.volumes {
+            let former = volumes.remove(id);
+            let Some(mut volume) = volume.clone() else {
+                continue;
+            };
+            if let (Some(former), Some(changed)) = (former, self.changed_snapshots.get(id)) {
+                let snapshots = &mut volume.services.snapshots;
+                let present = std::mem::replace(snapshots, former.services.snapshots);
+                for snapshot in changed {
+                    snapshots.remove(snapshot);
+                }
+                snapshots.extend(present);
+            }
+            volumes.insert(*id, volume);
+        }
+        volumes
     }
 
     fn apply(&self, map: &mut ClusterMap) {
@@ -184,7 +231,7 @@ impl MapDelta {
             nodes: patched(old.nodes, &self.nodes),
             incarnations: patched(old.incarnations, &self.incarnations),
             drives: patched(old.drives, &self.drives),
-            volumes: patched(old.volumes, &self.volumes),
+            volumes: self.patched_volumes(old.volumes),
             secrets: patched(old.secrets, &self.secrets),
             hosts: patched(old.hosts, &self.hosts),
             adapters: patched(old.adapters, &self.adapters),
@@ -294,8 +341,9 @@ impl MapVersions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Command;
+    use crate::services::{NewSnapshot, ServiceCommand};
     use crate::tests::Checked;
+    use crate::{Command, Level};
 
     fn step(cluster: &mut Checked, versions: &MapVersions, command: Command) -> MapDelta {
         let mut changed = Changed::default();
@@ -389,6 +437,59 @@ mod tests {
             (RECENT_ENTRIES_MAX - 400..=RECENT_ENTRIES_MAX).contains(&kept),
             "{kept}"
         );
+    }
+
+    fn create_snapshot(volume: VolumeId, number: u8) -> Command {
+        let new = NewSnapshot {
+            name: format!("s{number}"),
+            volumes: [(volume, [number; 16])].into(),
+            at: 1,
+            schedule: None,
+        };
+        ServiceCommand::CreateSnapshot(new).into()
+    }
+
+    #[test]
+    fn from_level_9_on_a_delta_has_only_the_snapshots_that_have_changed() {
+        for level in [Level::FLOOR, Level::MAX] {
+            let (mut cluster, volume, _) = Checked::serving_at(level);
+            let mut versions = MapVersions::new(Arc::new(cluster.state.map.clone()));
+            let delete = |number| {
+                let snapshot = SnapshotId(number);
+                Command::from(ServiceCommand::DeleteSnapshot { volume, snapshot })
+            };
+            let creations = (101..=120).map(|number| (create_snapshot(volume, number), 1));
+            for (command, changed) in creations.chain([7, 1, 20].map(|number| (delete(number), 0))) {
+                let delta = step(&mut cluster, &versions, command);
+                let all = cluster.state.map.volumes[&volume].services.snapshots.len();
+                let sent = delta.volumes[0].1.as_ref().unwrap().services.snapshots.len();
+                assert_eq!(sent, if level == Level::MAX { changed } else { all });
+                assert_eq!(*versions.advance(delta).unwrap(), cluster.state.map);
+            }
+        }
+    }
+
+    #[test]
+    fn a_view_gets_the_changed_snapshots_of_several_deltas() {
+        let (mut cluster, volume, _) = Checked::serving_at(Level::MAX);
+        for number in 101..=110 {
+            cluster.accept(create_snapshot(volume, number));
+        }
+        let mut leader = MapVersions::new(Arc::new(cluster.state.map.clone()));
+        let owner = cluster.state.map.volumes[&volume].phase.owner().unwrap();
+        let (mut view, part) = NodeView::new(owner.node, leader.current());
+        let snapshot = SnapshotId(3);
+        let delete = ServiceCommand::DeleteSnapshot { volume, snapshot }.into();
+        for command in [create_snapshot(volume, 111), delete, create_snapshot(volume, 112)] {
+            let delta = step(&mut cluster, &leader, command);
+            leader.advance(delta).unwrap();
+        }
+        let ViewUpdate::Delta(delta) = view.update(&leader, false) else {
+            panic!("the volume has changed");
+        };
+        assert_eq!(delta.volumes[0].1.as_ref().unwrap().services.snapshots.len(), 2);
+        let followed = MapVersions::new(Arc::new(part)).advance(*delta).unwrap();
+        assert_eq!(followed.volumes[&volume], cluster.state.map.volumes[&volume]);
     }
 
     #[test]

@@ -113,6 +113,8 @@ features! {
         ConsentForLaterRoles,
         /// A cluster has at most [`VOLUMES_MAX`](crate::map::VOLUMES_MAX) volumes.
         VolumeLimit,
+        /// Roots and deltas of the map do not repeat the snapshots that have not changed.
+        SnapshotChanges,
     }
 }
 

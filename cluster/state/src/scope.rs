@@ -43,6 +43,8 @@ pub struct Scope {
     pub has_clones: bool,
     /// Whether health has the capacity of the pools.
     pub has_pools: bool,
+    /// If set, the volumes of a map need have no snapshot with another name.
+    pub only_snapshot: Option<String>,
 }
 
 /// The first volumes of a list that follow a name.
@@ -220,6 +222,22 @@ impl Scope {
         self
     }
 
+    /// Leaves out the volumes' snapshots that are not called `name`, which can be a thousand.
+    #[must_use]
+    pub fn with_only_snapshot(mut self, name: &str) -> Self {
+        self.only_snapshot = Some(name.to_owned());
+        self
+    }
+
+    fn copy_of(&self, volume: &Volume) -> Volume {
+        let mut copy = volume.clone();
+        if let Some(name) = &self.only_snapshot {
+            let snapshots = &mut copy.services.snapshots;
+            snapshots.retain(|_, snapshot| snapshot.name == *name);
+        }
+        copy
+    }
+
     fn names_directly(&self, map: &ClusterMap, volume: &Volume) -> bool {
         let mut snapshots = volume.services.snapshots.values();
         let cluster = map.cluster.as_ref().filter(|_| !self.subsystems.is_empty());
@@ -327,7 +345,7 @@ impl ClusterState {
             hosts: records.map(cloned).collect(),
             volumes: volumes
                 .iter()
-                .map(|volume| (volume.id, (*volume).clone()))
+                .map(|volume| (volume.id, scope.copy_of(volume)))
                 .collect(),
             is_partial: true,
             ..map.head()

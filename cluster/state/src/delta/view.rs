@@ -3,11 +3,11 @@
 //! A view has all nodes and drives, but only some volumes: the volumes that the node presents or owns, their bases and
 //! stores, and the clones and store members of the volumes that the node owns.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use weft_proto::id::{MapVersion, NodeId, VolumeId};
+use weft_proto::id::{MapVersion, NodeId, SnapshotId, VolumeId};
 
-use super::{Entries, MapDelta, MapVersions, entries};
+use super::{Entries, MapDelta, MapVersions, entries, volume_entries};
 use crate::ClusterMap;
 use crate::map::Volume;
 
@@ -72,6 +72,22 @@ impl NodeView {
         ids.filter(|id| self.volumes.insert(*id)).collect()
     }
 
+    /// Returns the snapshots that `deltas` change, for the volumes that the node has already and that no delta has whole.
+    fn changed_snapshots(&self, deltas: &[&MapDelta]) -> BTreeMap<VolumeId, BTreeSet<SnapshotId>> {
+        let mut changed = BTreeMap::<VolumeId, BTreeSet<SnapshotId>>::new();
+        let mut whole = BTreeSet::new();
+        for delta in deltas {
+            for (id, _) in delta.volumes.iter().filter(|(id, _)| self.volumes.contains(id)) {
+                match delta.changed_snapshots.get(id) {
+                    Some(snapshots) => changed.entry(*id).or_default().extend(snapshots),
+                    None => _ = whole.insert(*id),
+                }
+            }
+        }
+        changed.retain(|id, _| !whole.contains(id));
+        changed
+    }
+
     fn owns(&self, volume: &Volume) -> bool {
         volume.phase.owner().is_some_and(|owner| owner.node == self.node)
     }
@@ -92,6 +108,7 @@ impl NodeView {
             None => return ViewUpdate::Outdated,
         };
         self.checked = map.version;
+        let changed_snapshots = self.changed_snapshots(&deltas);
         let (mut volumes, mut has_new_base) = (BTreeSet::new(), false);
         for id in keys(&deltas, |delta| &delta.volumes) {
             let volume = map.volumes.get(id);
@@ -117,7 +134,8 @@ impl NodeView {
             nodes: entries(keys(&deltas, |delta| &delta.nodes), &map.nodes),
             incarnations: entries(keys(&deltas, |delta| &delta.incarnations), &map.incarnations),
             drives: entries(keys(&deltas, |delta| &delta.drives), &map.drives),
-            volumes: entries(&volumes, &map.volumes),
+            volumes: volume_entries(&volumes, &changed_snapshots, map),
+            changed_snapshots,
             secrets: entries(keys(&deltas, |delta| &delta.secrets), &map.secrets),
             hosts: entries(keys(&deltas, |delta| &delta.hosts), &map.hosts),
             adapters: entries(keys(&deltas, |delta| &delta.adapters), &map.adapters),
