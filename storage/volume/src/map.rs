@@ -21,6 +21,7 @@
 //! the engine decides when to checkpoint and when to merge. The stored format is in `docs/format/checkpoint.md`.
 
 mod address;
+mod ancestors;
 mod batch;
 mod bits;
 mod block;
@@ -51,6 +52,7 @@ mod root_format;
 mod root_stripe;
 mod run;
 mod savings;
+mod shared_tables;
 mod slot;
 mod store;
 mod superseded;
@@ -100,6 +102,7 @@ pub use root::{Root, RootBand, RootBandState};
 pub use root_stripe::{ROOT_BLOCKS_MAX, ROOT_INLINE_MAX, RootHead};
 pub use run::RunDescriptor;
 pub use savings::SAVINGS_TAG;
+pub use shared_tables::SharedTables;
 pub use slot::Mapping;
 pub use store::{MapBlock, MapError, PageStore};
 pub(crate) use sweep::SweepOptions;

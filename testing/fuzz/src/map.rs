@@ -196,6 +196,7 @@ pub fn run(data: &[u8]) {
         if root.identity() == IDENTITY {
             look_up(&drives, &root, lookup);
         }
+        write_shared(&drives, &root);
         write_again(&drives, root);
     });
 }
@@ -245,6 +246,24 @@ fn write_again(drives: &Rc<Drives>, root: Root) {
     }
 }
 
+/// Writes the root with a long record, and again with one that shares its table blocks. Returns the second payload.
+fn write_shared(drives: &Rc<Drives>, root: &Root) -> Vec<u8> {
+    let map = PageMap::new(root.identity(), drives.clone(), MapSettings::default());
+    drives.appended.borrow_mut().clear();
+    let (mut root, mut tables, mut payload) = (root.clone(), None, Vec::new());
+    for added in [0..2100_u16, 2100..2200] {
+        let record = root.extensions.entry(Root::VOLUME_RECORD).or_default();
+        record.extend(added.flat_map(u16::to_le_bytes));
+        let (written, next) = now(root.clone().write_shared(&map, tables)).expect("drives in memory take it");
+        (payload, tables) = (written.concat(), next);
+        let head = RootHead::read(&payload, Some(root.identity())).expect("what was written is read");
+        let mut again = now(head.load(&**drives)).expect("what was written is read");
+        again.map.run_next = root.map.run_next;
+        assert_eq!(again, root);
+    }
+    payload
+}
+
 fn place(row: u16) -> MapEntry {
     MapEntry {
         band: BandId(11),
@@ -262,7 +281,7 @@ fn place(row: u16) -> MapEntry {
     }
 }
 
-/// A map with two runs, one of them with an index block: its root in one piece and spilled, with its blocks.
+/// A map with two runs, one of them with an index block: its root in one piece, spilled and shared, with its blocks.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     let drives = Rc::new(Drives {
@@ -317,10 +336,13 @@ pub fn seeds() -> Vec<Vec<u8>> {
         ..root.clone()
     };
     let mut seeds = Vec::new();
-    for (root, blocks_max) in [(&root, 16), (&small, 16), (&root, 1)] {
-        let payload = now(root.clone().write(&map, blocks_max, blocks_max))
-            .expect("it fits")
-            .concat();
+    let whole = [(&root, 16), (&small, 16), (&root, 1)].map(|(root, blocks_max)| {
+        let written = now(root.clone().write(&map, blocks_max, blocks_max));
+        (written.expect("it fits").concat(), blocks.clone())
+    });
+    let shared = write_shared(&drives, &root);
+    let tables = Vec::from_iter(drives.appended.borrow().iter().map(|block| block.data.clone()));
+    for (payload, blocks) in whole.into_iter().chain([(shared, tables)]) {
         let used = payload
             .iter()
             .rposition(|byte| *byte != 0)

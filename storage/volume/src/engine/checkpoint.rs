@@ -33,10 +33,12 @@ use weft_proto::space::Admission;
 use crate::band::{BandState, Phase};
 use crate::engine::shared::{Core, State};
 use crate::engine::space::accounting;
-use crate::engine::{write, zones};
+use crate::engine::{Engine, health, write, zones};
+use crate::entry::MapEntry;
 use crate::error::VolumeError;
 use crate::map::{
     LAYERS_TAG, MapError, ROOT_BLOCKS_MAX, ROOT_INLINE_MAX, Root, RootBand, RootBandState, SAVINGS_TAG,
+    SharedTables,
 };
 use crate::seams::{DirectoryError, Timestamp};
 use crate::settings::Description;
@@ -77,6 +79,10 @@ pub(crate) struct CheckpointState {
     merges_due: Cell<bool>,
     /// First run number of the published root's table blocks, if it has any.
     tables_from: Cell<u32>,
+    /// Roots may be written in version 5.
+    may_share_tables: Cell<bool>,
+    /// The published root's table blocks, if the next root may share them.
+    shared_tables: Cell<Option<SharedTables>>,
     description: RefCell<Option<Description>>,
     /// The published root lacks the latest description or size.
     is_due: Cell<bool>,
@@ -100,6 +106,8 @@ impl CheckpointState {
             merge_floor: Cell::new(NO_FLOOR),
             merges_due: Cell::new(false),
             tables_from: Cell::new(0),
+            may_share_tables: Cell::new(false),
+            shared_tables: Cell::new(None),
             description: RefCell::new(None),
             is_due: Cell::new(false),
             is_requested: Cell::new(false),
@@ -148,6 +156,13 @@ pub(crate) fn describe(core: &Core, description: Description) {
     if core.checkpoint.description.borrow().as_ref() != Some(&description) {
         core.checkpoint.description.replace(Some(description));
         request(core);
+    }
+}
+
+impl Engine {
+    /// Lets roots with a long description share table blocks. Such roots have version 5, which needs cluster level 9.
+    pub fn share_root_tables(&self) {
+        self.0.checkpoint.may_share_tables.set(true);
     }
 }
 
@@ -371,7 +386,13 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
         Default::default()
     };
     let tables_from = map.next_run_number();
-    let blocks = root.write(&map, ROOT_INLINE_MAX, ROOT_BLOCKS_MAX).await?;
+    let former = core.checkpoint.shared_tables.take();
+    let (blocks, tables) = if purpose == Purpose::Ordinary && core.checkpoint.may_share_tables.get() {
+        let former = former.filter(|tables| tables.places().iter().all(|place| has_all_shards(core, place)));
+        root.write_shared(&map, former).await?
+    } else {
+        (root.write(&map, ROOT_INLINE_MAX, ROOT_BLOCKS_MAX).await?, None)
+    };
     let pointer = write::write_root(core, blocks).await?;
     write::wait_closed(core, pointer.stripe).await?;
     let update = RootUpdate {
@@ -388,7 +409,9 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
     core.checkpoint.root.set((version, Some(pointer)));
     accounted.published(core, usage);
     let has_more_to_cover = core.checkpoint.covered.published(&coverage, &freed);
+    let tables_from = tables.as_ref().map_or(tables_from, SharedTables::run);
     core.checkpoint.tables_from.set(tables_from);
+    core.checkpoint.shared_tables.set(tables);
     let is_current =
         *core.checkpoint.description.borrow() == description && core.size_bytes.get() == size_bytes;
     core.checkpoint.is_due.set(
@@ -411,6 +434,12 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
     }
     tracing::debug!(volume = %core.volume, version, stripe = %pointer.stripe, freed = freed.len(), "checkpoint published");
     Ok(freed.len())
+}
+
+/// Whether the stripe of the block at `place` has no shard on a drive that a new stripe would skip.
+fn has_all_shards(core: &Core, place: &MapEntry) -> bool {
+    let band = core.band(place.band);
+    band.is_some_and(|band| health::excluded_columns(core, &band).0.0 & !place.skipped.0 == 0)
 }
 
 /// Removes the layers of deleted snapshots.

@@ -3,6 +3,8 @@
 //! It is a Bloom filter, or a bitmap of the volume where that is smaller. Both can be halved, at the price of more false
 //! matches. [`super::filters`] decides which runs have one.
 
+use std::rc::Rc;
+
 /// Bits for each record. With four probes in one word, about one lookup in a hundred is a false match.
 const BITS_PER_RECORD: u64 = 12;
 
@@ -27,11 +29,40 @@ enum Kind {
     },
 }
 
+/// The hash of an LBA, which is the same for all Bloom filters.
+#[derive(Clone, Copy)]
+pub(super) struct BloomKey {
+    hash: u64,
+    bits: u64,
+}
+
+impl BloomKey {
+    #[inline]
+    pub(super) fn of(lba: u64) -> Self {
+        let hash = lba.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let hash = (hash ^ hash >> 29).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let bits = [8, 14, 20, 26].map(|shift| 1 << (hash >> shift & 63));
+        let bits = bits[0] | bits[1] | bits[2] | bits[3];
+        Self { hash, bits }
+    }
+
+    #[inline]
+    fn word(self, words: &[u64]) -> usize {
+        ((u128::from(self.hash) * words.len() as u128) >> 64) as usize
+    }
+
+    /// Whether the Bloom filter with these `words` matches.
+    #[inline]
+    pub(super) fn is_in(self, words: &[u64]) -> bool {
+        words[self.word(words)] & self.bits == self.bits
+    }
+}
+
 /// The LBAs that a run may have.
 #[derive(Debug)]
 pub(super) struct Filter {
     kind: Kind,
-    words: Box<[u64]>,
+    words: Rc<[u64]>,
     /// The number of records that it was sized for.
     records: u64,
     /// Start and end of the long ranges, ascending.
@@ -54,7 +85,7 @@ impl Filter {
         }
         Some(Self {
             kind: shape.0,
-            words: vec![0; shape.1 as usize].into(),
+            words: std::iter::repeat_n(0, shape.1 as usize).collect(),
             records,
             ranges: Vec::new(),
             start: u64::MAX,
@@ -72,11 +103,13 @@ impl Filter {
         if let Kind::Bitmap { shift } = self.kind {
             return ((lba >> shift >> 6) as usize, 1 << (lba >> shift & 63));
         }
-        let hash = lba.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let hash = (hash ^ hash >> 29).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let word = (u128::from(hash) * self.words.len() as u128) >> 64;
-        let bits = [8, 14, 20, 26].map(|shift| 1 << (hash >> shift & 63));
-        (word as usize, bits[0] | bits[1] | bits[2] | bits[3])
+        let key = BloomKey::of(lba);
+        (key.word(&self.words), key.bits)
+    }
+
+    /// Returns the words of a Bloom filter that has no long ranges, so that a [`BloomKey`] alone decides.
+    pub(super) fn bloom_words(&self) -> Option<Rc<[u64]>> {
+        (self.kind == Kind::Bloom && self.ranges.is_empty()).then(|| Rc::clone(&self.words))
     }
 
     /// Enters blocks that lie behind all earlier ones.
@@ -86,7 +119,9 @@ impl Filter {
         if count <= SHORT_RANGE_BLOCKS {
             for lba in start..start + count {
                 let (word, bits) = self.probe(lba);
-                if let Some(word) = self.words.get_mut(word) {
+                let words =
+                    Rc::get_mut(&mut self.words).expect("a filter is shared only once it is complete");
+                if let Some(word) = words.get_mut(word) {
                     *word |= bits;
                 }
             }

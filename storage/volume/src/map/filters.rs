@@ -16,6 +16,10 @@ const MEMORY_DIVISOR: usize = 2;
 /// Leaves that are read in bulk for the cost of one that a lookup waits for. Guessed.
 const LEAVES_PER_SEARCH: u64 = 16;
 
+/// In a map with several layers, small filters are sized for twice their records, up to so many. A lookup passes many of them,
+/// and their false matches add up.
+const DOUBLED_RECORDS_MAX: u64 = 4096;
+
 /// A filter that is being built from the leaves of its run.
 pub(super) struct Building {
     run: Rc<Run>,
@@ -48,7 +52,13 @@ impl PageMap {
         if is_oldest && !self.has_base() {
             return None;
         }
-        Filter::new(records, self.blocks.get(), self.filter_bytes_max())
+        self.filter_for(records, self.filter_bytes_max())
+    }
+
+    fn filter_for(&self, records: u64, bytes_max: usize) -> Option<Filter> {
+        let doubled = u64::from(self.is_layered()) * (2 * records).min(DOUBLED_RECORDS_MAX);
+        let filter = |records| Filter::new(records, self.blocks.get(), bytes_max);
+        filter(records.max(doubled)).or_else(|| filter(records))
     }
 
     fn filter_bytes_max(&self) -> usize {
@@ -58,6 +68,7 @@ impl PageMap {
     /// Halves or drops the largest filters until all fit, and gives the cache the rest of the memory. Call it after runs or
     /// the limit have changed.
     pub(super) fn share_memory(&self) {
+        self.layers.borrow().forget_ancestors();
         let runs = self.runs.borrow();
         let mut used: usize = runs.values().map(|run| run.filter_bytes()).sum();
         while used > self.filter_bytes_max()
@@ -126,7 +137,7 @@ impl PageMap {
             .min_by_key(|run| run.descriptor.records)?;
         let room = self.filter_bytes_max().saturating_sub(self.filter_bytes.get());
         Some(Building {
-            filter: Filter::new(run.descriptor.records, self.blocks.get(), room)?,
+            filter: self.filter_for(run.descriptor.records, room)?,
             leaves: Leaves::new(Rc::clone(&self.pages), run.descriptor),
             run: Rc::clone(run),
         })

@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use weft_proto::id::{Sequence, SnapshotId};
 
+use super::ancestors::Ancestors;
 use super::delta::Delta;
 use super::slot::{self, Slots};
 use super::tree::{DISCARDED, LayerNumber, LayerTable, LayerTree, Pruned};
@@ -48,6 +49,11 @@ impl Layer {
         }
     }
 
+    /// Whether it may have records in memory.
+    pub(super) fn is_listed(&self) -> bool {
+        self.is_listed.get()
+    }
+
     /// Whether all its records are in runs.
     pub(super) fn is_written(&self) -> bool {
         self.frozen.borrow().is_none() && self.delta.borrow().is_empty()
@@ -62,6 +68,8 @@ pub(super) struct Layers {
     pub(super) all: BTreeMap<LayerNumber, Rc<Layer>>,
     /// The top layer and its ancestors, which serve the hosts' reads.
     pub(super) chain: Rc<[Rc<Layer>]>,
+    /// Derived from `chain` when a lookup needs it.
+    ancestors: RefCell<Option<Rc<Ancestors>>>,
     /// The first sequence of the interval that is being written.
     top_first: Sequence,
     /// The top layer, and the others that may have records in memory.
@@ -76,6 +84,7 @@ impl Layers {
         let mut layers = Self {
             all: numbers.map(|number| (number, Layer::new(number))).collect(),
             chain: Rc::new([]),
+            ancestors: RefCell::default(),
             top_first: tree.top().0,
             unwritten: RefCell::default(),
             prunings: 0,
@@ -91,11 +100,23 @@ impl Layers {
         self.all.entry(top).or_insert_with(|| Layer::new(top));
         self.chain = self.chain_of(top);
         self.list(&self.chain[0]);
+        self.forget_ancestors();
+    }
+
+    pub(super) fn ancestors(&self) -> Rc<Ancestors> {
+        let mut known = self.ancestors.borrow_mut();
+        Rc::clone(known.get_or_insert_with(|| Rc::new(Ancestors::new(&self.chain))))
+    }
+
+    /// Call it after a change of the chain, of a layer's runs or their filters, or of the list of unwritten layers.
+    pub(super) fn forget_ancestors(&self) {
+        self.ancestors.take();
     }
 
     fn list(&self, layer: &Rc<Layer>) {
         if !layer.is_listed.replace(true) {
             self.unwritten.borrow_mut().push(Rc::clone(layer));
+            self.forget_ancestors();
         }
     }
 
@@ -106,6 +127,7 @@ impl Layers {
             layer.is_listed.set(stays);
             stays
         });
+        self.forget_ancestors();
     }
 
     pub(super) fn chain_of(&self, layer: LayerNumber) -> Rc<[Rc<Layer>]> {
@@ -321,5 +343,6 @@ impl PageMap {
             self.pages.retire(&run.descriptor);
         }
         layer.runs.replace(runs.into());
+        self.layers.borrow().forget_ancestors();
     }
 }

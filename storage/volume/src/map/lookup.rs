@@ -34,11 +34,17 @@ impl PageMap {
     /// What the map says of `lba`, if that takes no read.
     #[must_use]
     pub fn lookup_cached(&self, lba: Lba) -> Option<Mapping> {
-        self.lookup_cached_in(&self.current_layers().chain, lba)
+        let layers = self.current_layers();
+        if layers.chain.len() == 1 {
+            return self.lookup_cached_in(layers.chain.iter(), lba);
+        }
+        let ancestors = layers.ancestors();
+        let depths = std::iter::once(0).chain(ancestors.that_may_have(lba));
+        self.lookup_cached_in(depths.map(|depth| &layers.chain[depth]), lba)
     }
 
     #[inline]
-    fn lookup_cached_in(&self, chain: &[Rc<Layer>], lba: Lba) -> Option<Mapping> {
+    fn lookup_cached_in<'a>(&self, chain: impl Iterator<Item = &'a Rc<Layer>>, lba: Lba) -> Option<Mapping> {
         let mut slot = [Slot::default()];
         let mut slots = Slots::new(lba, &mut slot);
         for layer in chain {
@@ -89,7 +95,7 @@ impl PageMap {
     /// `None` if the layer was discarded.
     pub async fn lookup_beside(&self, lba: Lba, sequence: Sequence) -> Result<Option<Mapping>, MapError> {
         let cached = match self.current_layers().of(sequence) {
-            Some(layer) => self.lookup_cached_in(std::slice::from_ref(layer), lba),
+            Some(layer) => self.lookup_cached_in(std::slice::from_ref(layer).iter(), lba),
             None => return Ok(None),
         };
         if cached.is_some() {

@@ -3,6 +3,7 @@
 //! Every count that comes from a drive is bounded by the bytes that are there before it sizes anything.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use weft_proto::band::{Band, ChunkAddress, ChunkSize, DATA_SHARDS_MAX, Geometry, PARITY_SHARDS_MAX};
 use weft_proto::id::{BandId, ClusterId, DriveId, Epoch, LayerId, Sequence, StripeNumber, VolumeId};
@@ -24,10 +25,15 @@ use super::{MapRoot, RunRoot};
 /// First bytes of every root.
 pub(crate) const ROOT_MAGIC: [u8; 8] = *b"WEFTROOT";
 /// Versions of the root's layout. 1: the first. 2: the same, over map blocks of their second version. 3: bands and
-/// counts as packed tables. 4: flags and extension sections.
+/// counts as packed tables. 4: flags and extension sections. 5: the body as pieces of shared table blocks.
 pub(crate) const ROOT_VERSION: u16 = 4;
 /// Written for a root that has neither, so that a cluster below level 3 can go back to its former release.
 const ROOT_VERSION_PLAIN: u16 = 3;
+/// Written only for a root with [shared table blocks](super::shared_tables).
+const ROOT_VERSION_SHARED: u16 = 5;
+
+/// Most pieces of a body in version 5.
+pub(crate) const PIECES_MAX: usize = 512;
 
 /// [`Root::first_of_epoch`]. Unknown flags are ignored.
 const FLAG_FIRST_OF_EPOCH: u32 = 1;
@@ -116,8 +122,10 @@ pub(crate) struct Head {
     pub(crate) identity: MapIdentity,
     pub(crate) body_bytes: usize,
     pub(crate) spilled: Option<Spilled>,
-    /// The body, unless it is spilled.
+    /// The body, unless it is spilled. In version 5, the bytes that continue the table blocks.
     pub(crate) inline: Vec<u8>,
+    /// In version 5, the ranges of the table blocks and of `inline` that make up the body.
+    pieces: Option<Vec<Range<usize>>>,
 }
 
 fn version_of(root: &Root) -> u16 {
@@ -130,19 +138,45 @@ fn version_of(root: &Root) -> u16 {
 
 /// Lays out header and what follows it: the body, or where it lies.
 pub(crate) fn encode_head(root: &Root, body: &[u8], spilled: Option<&Spilled>) -> Vec<u8> {
+    let inline = spilled.map_or_else(|| body.to_vec(), encode_spilled);
+    with_header(root, version_of(root), body, spilled, inline)
+}
+
+/// Lays out the head of a root whose `body` consists of `pieces` of its table blocks, which `tail` continues.
+pub(crate) fn encode_shared_head(
+    root: &Root,
+    body: &[u8],
+    spilled: &Spilled,
+    pieces: &[Range<usize>],
+    tail: &[u8],
+) -> Vec<u8> {
+    assert_eq!(version_of(root), ROOT_VERSION, "the body has extension sections");
+    let mut inline = encode_spilled(spilled);
+    let row = |piece: &Range<usize>| [piece.start as u64, piece.len() as u64];
+    packed::encode(&mut inline, &Vec::from_iter(pieces.iter().map(row)));
+    inline.extend_from_slice(tail);
+    with_header(root, ROOT_VERSION_SHARED, body, Some(spilled), inline)
+}
+
+fn encode_spilled(spilled: &Spilled) -> Vec<u8> {
     let mut inline = Vec::new();
-    match spilled {
-        None => inline.extend_from_slice(body),
-        Some(spilled) => {
-            for place in &spilled.places {
-                inline.extend_from_slice(Child::new(0, *place).as_bytes());
-            }
-            encode_bands(&mut inline, &spilled.bands);
-        }
+    for place in &spilled.places {
+        inline.extend_from_slice(Child::new(0, *place).as_bytes());
     }
+    encode_bands(&mut inline, &spilled.bands);
+    inline
+}
+
+fn with_header(
+    root: &Root,
+    version: u16,
+    body: &[u8],
+    spilled: Option<&Spilled>,
+    mut inline: Vec<u8>,
+) -> Vec<u8> {
     let mut header = RootHeader {
         magic: ROOT_MAGIC,
-        version: version_of(root).into(),
+        version: version.into(),
         k: root.geometry.k,
         m: root.geometry.m,
         table_blocks: length(spilled.map_or(0, |spilled| spilled.places.len())),
@@ -339,7 +373,7 @@ impl Head {
         if header.header_crc.get() != crc32c(&payload[..140]) {
             return Err(FormatError::HeaderChecksum);
         }
-        if ![ROOT_VERSION, ROOT_VERSION_PLAIN].contains(&header.version.get()) {
+        if !(ROOT_VERSION_PLAIN..=ROOT_VERSION_SHARED).contains(&header.version.get()) {
             return Err(FormatError::Version(header.version.get()));
         }
         let inline_bytes = header.inline_bytes.get() as usize;
@@ -361,12 +395,14 @@ impl Head {
             body_bytes,
             spilled: None,
             inline: Vec::new(),
+            pieces: None,
         };
-        if table_blocks == 0 {
+        let is_shared = header.version.get() == ROOT_VERSION_SHARED;
+        if table_blocks == 0 && !is_shared {
             head.inline = inline.to_vec();
             return Ok(head);
         }
-        if body_bytes.div_ceil(PAGE_BODY_BYTES) != table_blocks {
+        if table_blocks == 0 || !is_shared && body_bytes.div_ceil(PAGE_BODY_BYTES) != table_blocks {
             return Err(FormatError::Field("table_blocks"));
         }
         if header.table_run.get() >= RUNS {
@@ -382,8 +418,31 @@ impl Head {
             places,
             bands: input.bands()?,
         });
-        input.end()?;
+        if is_shared {
+            head.pieces = Some(input.pieces(table_blocks * PAGE_BODY_BYTES, body_bytes)?);
+            head.inline = input.0.to_vec();
+        } else {
+            input.end()?;
+        }
         Ok(head)
+    }
+
+    /// Returns the body of a spilled root whose table blocks hold `tables`.
+    pub(crate) fn body_from(&self, mut tables: Vec<u8>) -> Result<Vec<u8>, FormatError> {
+        let Some(pieces) = &self.pieces else {
+            return Ok(tables);
+        };
+        let expected = self.header.table_blocks.get() as usize * PAGE_BODY_BYTES;
+        if tables.len() != expected {
+            let found = tables.len();
+            return Err(FormatError::Length { expected, found });
+        }
+        tables.extend_from_slice(&self.inline);
+        let mut body = Vec::with_capacity(self.body_bytes);
+        for piece in pieces {
+            body.extend_from_slice(&tables[piece.clone()]);
+        }
+        Ok(body)
     }
 }
 
@@ -515,6 +574,23 @@ impl<'a> Input<'a> {
             sections.insert(tag, self.bytes(bytes)?.to_vec());
         }
         Ok(sections)
+    }
+
+    /// Reads the pieces of a body. They lie within `table_bytes` and the rest of the input, which the body does not exceed.
+    fn pieces(&mut self, table_bytes: usize, body_bytes: usize) -> Result<Vec<Range<usize>>, FormatError> {
+        let rows = Table::<2>::take(&mut self.0)?;
+        let stored = table_bytes + self.0.len();
+        if rows.len() > PIECES_MAX || body_bytes > stored {
+            return Err(FormatError::Field("pieces"));
+        }
+        let piece = |[start, bytes]: [u64; 2]| {
+            let end = start.checked_add(bytes).filter(|end| *end <= stored as u64)?;
+            Some(start as usize..end as usize)
+        };
+        let pieces: Option<Vec<Range<usize>>> = rows.map(piece).collect();
+        pieces
+            .filter(|pieces| pieces.iter().map(|piece| piece.end - piece.start).sum::<usize>() == body_bytes)
+            .ok_or(FormatError::Field("pieces"))
     }
 
     fn place(&mut self) -> Result<(Lba, MapEntry), FormatError> {

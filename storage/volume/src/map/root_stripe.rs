@@ -34,15 +34,26 @@ impl Root {
     /// Lays the root out as whole blocks for the payload of a stripe, at most `blocks_max` of them. Of one that is longer
     /// than `inline_max` the body is appended through the map's store first.
     pub async fn write(
+        self,
+        map: &PageMap,
+        inline_max: usize,
+        blocks_max: usize,
+    ) -> Result<Vec<Bytes>, MapError> {
+        let body = root_format::encode_body(&self);
+        self.write_whole(map, &body, inline_max, blocks_max).await
+    }
+
+    /// Does [`Self::write`] with the root's encoded `body`.
+    pub(super) async fn write_whole(
         mut self,
         map: &PageMap,
+        body: &[u8],
         inline_max: usize,
         blocks_max: usize,
     ) -> Result<Vec<Bytes>, MapError> {
         let tables_run = map.next_run()?;
         self.map.run_next = map.run_next.get();
-        let body = root_format::encode_body(&self);
-        let whole = root_format::encode_head(&self, &body, None);
+        let whole = root_format::encode_head(&self, body, None);
         if whole.len() <= inline_max * BLOCK_BYTES {
             return Ok(blocks(whole));
         }
@@ -50,14 +61,32 @@ impl Root {
         if tables * size_of::<Child>() > blocks_max * BLOCK_BYTES {
             return Err(MapError::RootTooLarge { bytes: body.len() });
         }
-        let mut places = Vec::with_capacity(tables);
-        for (batch_index, batch) in body
-            .chunks(PAGE_BODY_BYTES * super::writer::APPEND_BLOCKS)
-            .enumerate()
-        {
-            let first = batch_index * super::writer::APPEND_BLOCKS;
-            let batch = batch.chunks(PAGE_BODY_BYTES).enumerate().map(|(index, part)| {
-                let id = table_id(tables_run, first + index)?;
+        let places = self.append_tables(map, tables_run, 0, body).await?;
+        let spilled = Spilled {
+            run: tables_run,
+            bands: self.bands_of(&places),
+            places,
+        };
+        let head = root_format::encode_head(&self, body, Some(&spilled));
+        if head.len() > blocks_max * BLOCK_BYTES {
+            return Err(MapError::RootTooLarge { bytes: body.len() });
+        }
+        Ok(blocks(head))
+    }
+
+    /// Appends `bytes` as table blocks of `run` from the position `first` on, and returns their locations.
+    pub(super) async fn append_tables(
+        &self,
+        map: &PageMap,
+        run: u32,
+        first: usize,
+        bytes: &[u8],
+    ) -> Result<Vec<MapEntry>, MapError> {
+        let mut places = Vec::new();
+        for batch in bytes.chunks(PAGE_BODY_BYTES * super::writer::APPEND_BLOCKS) {
+            let parts = batch.chunks(PAGE_BODY_BYTES).zip(first + places.len()..);
+            let batch = parts.map(|(part, position)| {
+                let id = table_id(run, position)?;
                 Ok(MapBlock {
                     lba: id.lba(),
                     data: encode_table(self.identity(), id, part),
@@ -66,20 +95,11 @@ impl Root {
             let batch = batch.collect::<Result<Vec<_>, MapError>>()?;
             places.extend(map.pages.store.append(batch).await?);
         }
-        let spilled = Spilled {
-            run: tables_run,
-            bands: self.bands_of(&places),
-            places,
-        };
-        let head = root_format::encode_head(&self, &body, Some(&spilled));
-        if head.len() > blocks_max * BLOCK_BYTES {
-            return Err(MapError::RootTooLarge { bytes: body.len() });
-        }
-        Ok(blocks(head))
+        Ok(places)
     }
 
     /// The listed bands that `places` lie in.
-    fn bands_of(&self, places: &[MapEntry]) -> Vec<RootBand> {
+    pub(super) fn bands_of(&self, places: &[MapEntry]) -> Vec<RootBand> {
         let mut ids: Vec<_> = places.iter().map(|place| place.band).collect();
         ids.sort_unstable();
         ids.dedup();
@@ -135,10 +155,11 @@ impl RootHead {
             read_table(&block, self.head.identity, id).map_err(|reason| MapError::damaged(id, reason))
         });
         let mut parts = pin!(futures_util::stream::iter(parts).buffered(READS));
-        let mut body = Vec::with_capacity(self.head.body_bytes);
+        let mut tables = Vec::with_capacity(self.head.body_bytes);
         while let Some(part) = parts.next().await {
-            body.extend_from_slice(&part?);
+            tables.extend_from_slice(&part?);
         }
+        let body = self.head.body_from(tables).map_err(MapError::Root)?;
         root_format::decode_body(&self.head, &body).map_err(MapError::Root)
     }
 }
@@ -152,7 +173,7 @@ fn table_id(run: u32, index: usize) -> Result<PageId, MapError> {
 }
 
 /// Cuts bytes into zero-padded blocks.
-fn blocks(mut bytes: Vec<u8>) -> Vec<Bytes> {
+pub(super) fn blocks(mut bytes: Vec<u8>) -> Vec<Bytes> {
     bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
     let bytes = Bytes::from(bytes);
     (0..bytes.len())

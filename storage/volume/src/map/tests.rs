@@ -1,10 +1,12 @@
 //! The page map as a whole, over a store in memory.
 
+mod ancestors;
 mod bytes;
 mod garbage;
 mod large;
 mod memory;
 mod model;
+mod shared_tables;
 
 use weft_proto::id::Sequence;
 

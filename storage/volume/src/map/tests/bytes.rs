@@ -98,7 +98,7 @@ fn leaf_items() -> [Item; 3] {
     ]
 }
 
-fn example_root() -> Root {
+pub(super) fn example_root() -> Root {
     Root {
         cluster: ClusterId([0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15]),
         volume: VolumeId(7),

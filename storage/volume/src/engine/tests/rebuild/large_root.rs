@@ -1,6 +1,7 @@
 //! A root that is too long for its own stripe keeps its body in table blocks, to which the page map does not refer.
 
 use weft_proto::band::BandPurpose;
+use weft_proto::id::SnapshotId;
 
 use super::*;
 use crate::engine::read::ScannedStripe;
@@ -66,4 +67,30 @@ fn table_blocks_are_no_hole_while_their_root_is_published() {
 
     publish_root(&fixture, 1);
     assert_eq!(fixture.rebuild(band.id, 1).map(|rebuilt| rebuilt.holes), Ok(1));
+}
+
+#[test]
+fn a_snapshot_costs_no_more_among_many_and_all_survive_a_failover() {
+    let mut fixture = Fixture::with(4, 64, Geometry { k: 2, m: 1 }, 32 * MIB, mib1());
+    fixture.engine.share_root_tables();
+    let (mut record, mut written) = (Vec::new(), Vec::new());
+    for number in 1..=400 {
+        fixture.write(number, &[number]).unwrap();
+        record.extend((0..25).flat_map(|_| fixture.rng.next_u64().to_le_bytes()));
+        let engine = fixture.engine.clone();
+        engine.describe(Description {
+            name: "database".into(),
+            record: record.clone(),
+        });
+        engine.cut_snapshot(SnapshotId(number)).unwrap();
+        let completed = fixture.run(async move { engine.complete_snapshot(SnapshotId(number)).await });
+        completed.unwrap();
+        written.push(fixture.engine.stats().drive_bytes);
+    }
+    let (early, late) = (written[59] - written[19], written[399] - written[359]);
+    assert!(late < 2 * early, "{early} bytes, then {late}");
+    fixture.check_all();
+    fixture.fail_over();
+    assert_eq!(fixture.engine.snapshots().len(), 400);
+    fixture.check_all();
 }
