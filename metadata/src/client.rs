@@ -52,6 +52,8 @@ use crate::belonging::{self, For};
 use crate::envelope::{self, EnvelopeError, Kind};
 use crate::wire::{Proposed, Query, QueryOption, QueryReply, Status, VolumeCounts};
 
+pub use report::ReportSender;
+
 /// The largest message, such as a map or a proposal. Guessed: maps are some hundred KiB.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// Most bands in one reply, at some 200 to 600 bytes each. The reply has to arrive within an [`ATTEMPT`].

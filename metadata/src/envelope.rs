@@ -55,6 +55,8 @@ impl Kind {
     pub(crate) const REPORT: Self = Self(7);
     /// The difference between two cluster maps.
     pub(crate) const DELTA: Self = Self(8);
+    /// An agent's report to the leader, as the difference from an earlier report.
+    pub(crate) const REPORT_UPDATE: Self = Self(9);
 }
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]

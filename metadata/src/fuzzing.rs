@@ -87,6 +87,10 @@ pub fn envelope(kind: u8, bytes: &[u8], sealed: bool) {
             if let Some(report) = judge.open(Kind::REPORT) {
                 STATE.with(|state| healing::use_report(state, report));
             }
+            if let Some(update) = judge.open::<weft_state::report::ReportUpdate>(Kind::REPORT_UPDATE) {
+                let base = update.base.map(|_| update.report.clone());
+                STATE.with(|state| healing::use_report(state, update.apply(base)));
+            }
         }
         12 => {
             judge.judge::<weft_state::events::Event>(Kind::PART);

@@ -4,6 +4,7 @@
 //! different releases understand each other.
 
 pub(crate) mod links;
+mod update;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,6 +19,7 @@ use crate::map::{Phase, Volume};
 use crate::redundancy::Redundancy;
 use links::{Link, Symptom};
 
+pub use update::ReportUpdate;
 pub use weft_proto::space::TierWrites;
 
 /// Longest interval between two reports of an agent.

@@ -20,14 +20,13 @@ use weft_proto::id::IncarnationId;
 use weft_security::unix_now;
 use weft_state::events::Observation;
 use weft_state::map::node_of;
-use weft_state::report::AgentReport;
 use weft_state::{ClusterState, Command, Level, Refusal, Reply, Scope};
 
 use super::addresses::Addresses;
 use super::driver::Event;
 use super::follower::Follower;
 use super::monitor::Monitor;
-use super::reports::{REPORT_BYTES_MAX, ReportStore};
+use super::reports::{self, REPORT_BYTES_MAX, ReportStore};
 use super::rounds::Rounds;
 use super::{RaftGroup, has_stopped, rights};
 use crate::access::Origin;
@@ -515,11 +514,16 @@ impl grpc::metadata_server::Metadata for ClientService {
         }
         let redirect = self.elsewhere();
         if redirect.is_none() {
-            let report: AgentReport = envelope::open(Kind::REPORT, &report)
-                .map_err(|error| GrpcStatus::invalid_argument(error.to_string()))?;
-            self.require_incarnation(&origin, report.incarnation)?;
+            let update =
+                reports::open(&report).map_err(|error| GrpcStatus::invalid_argument(error.to_string()))?;
+            self.require_incarnation(&origin, update.report.incarnation)?;
             let map = Arc::clone(&self.shared.watch_map().borrow());
-            self.reports.insert(tokio::time::Instant::now(), &map, report);
+            if !self
+                .reports
+                .insert(tokio::time::Instant::now(), &map, update, report.len())
+            {
+                return Err(GrpcStatus::not_found("the leader needs a complete report"));
+            }
         }
         let cluster_time = self.reports.agreed_time().filter(|_| redirect.is_none());
         Ok(Response::new(grpc::ReportReply {

@@ -8,26 +8,75 @@ use tokio::time::Instant;
 use weft_proto::id::{NodeId, VolumeId};
 use weft_state::ClusterMap;
 use weft_state::map::Node;
-use weft_state::report::{AgentReport, AgentStatus, REPORT_LIFETIME, Reports, collect_host_commands};
+use weft_state::report::{
+    AgentReport, AgentStatus, REPORT_LIFETIME, ReportUpdate, Reports, collect_host_commands,
+};
+
+use crate::envelope::{self, EnvelopeError, Kind};
 
 /// Largest encoded report. A volume takes some 400 bytes, so this is enough if one node owns all volumes of a cluster.
 pub(super) const REPORT_BYTES_MAX: usize = 512 * weft_state::map::VOLUMES_MAX;
 
+/// Decodes an update, or the plain report of an older release.
+pub(super) fn open(bytes: &[u8]) -> Result<ReportUpdate, EnvelopeError> {
+    match envelope::open(Kind::REPORT_UPDATE, bytes) {
+        Err(EnvelopeError::Kind { .. }) => {
+            envelope::open(Kind::REPORT, bytes).map(|report| ReportUpdate::new(0, &report, None))
+        }
+        update => update,
+    }
+}
+
+/// The latest report of one node.
+#[derive(Debug)]
+struct Kept {
+    arrived: Instant,
+    report: AgentReport,
+    number: u64,
+    /// The encoded size of the updates that make up `report`. It is limited, so updates cannot grow a report without end.
+    bytes: usize,
+}
+
+impl Kept {
+    fn is_fresh(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.arrived) <= REPORT_LIFETIME
+    }
+}
+
 /// What this leader has heard from the agents.
 #[derive(Debug, Default)]
 pub(super) struct ReportStore {
-    /// The latest report of each node, and when it arrived.
-    latest: Mutex<BTreeMap<NodeId, (Instant, AgentReport)>>,
+    latest: Mutex<BTreeMap<NodeId, Kept>>,
     is_time_agreed: AtomicBool,
 }
 
 impl ReportStore {
-    /// Keeps `report` if a live incarnation has sent it.
-    pub(super) fn insert(&self, now: Instant, map: &ClusterMap, report: AgentReport) {
-        let sender = map.incarnations.get(&report.incarnation);
-        if let Some(sender) = sender.filter(|sender| map.is_live(sender.id)) {
-            self.lock().insert(sender.node, (now, report));
-        }
+    /// Applies an `update` of so many encoded `bytes`, if a live incarnation has sent it. Returns `false` if the sender has
+    /// to send a complete report instead.
+    #[must_use]
+    pub(super) fn insert(&self, now: Instant, map: &ClusterMap, update: ReportUpdate, bytes: usize) -> bool {
+        let sender = map.incarnations.get(&update.report.incarnation);
+        let Some(sender) = sender.filter(|sender| map.is_live(sender.id)) else {
+            return true;
+        };
+        let mut reports = self.lock();
+        let is_base = |kept: &Kept| {
+            (kept.report.incarnation, Some(kept.number)) == (sender.id, update.base)
+                && kept.bytes + bytes <= REPORT_BYTES_MAX
+        };
+        let base = match update.base {
+            None => None,
+            Some(_) if reports.get(&sender.node).is_some_and(is_base) => reports.remove(&sender.node),
+            Some(_) => return false,
+        };
+        let kept = Kept {
+            arrived: now,
+            number: update.number,
+            bytes: bytes + base.as_ref().map_or(0, |base| base.bytes),
+            report: update.apply(base.map(|base| base.report)),
+        };
+        reports.insert(sender.node, kept);
+        true
     }
 
     /// Returns the fresh reports of live incarnations, and discards all others. A report on a volume counts only for
@@ -44,10 +93,8 @@ impl ReportStore {
         ids: Option<&BTreeSet<VolumeId>>,
     ) -> Reports {
         let mut reports = self.lock();
-        reports.retain(|_, (at, report)| {
-            now.saturating_duration_since(*at) <= REPORT_LIFETIME && map.is_live(report.incarnation)
-        });
-        let current = reports.iter().map(|(node, (at, report))| {
+        reports.retain(|_, kept| kept.is_fresh(now) && map.is_live(kept.report.incarnation));
+        let current = reports.iter().map(|(node, Kept { arrived, report, .. })| {
             let mut report = ids.map_or_else(|| report.clone(), |ids| report.restricted_to(ids));
             report.volumes.retain(|id, reported| {
                 let owner = map.volumes.get(id).and_then(|volume| volume.phase.owner());
@@ -56,7 +103,7 @@ impl ReportStore {
                         && reported.epoch.is_none_or(|epoch| epoch == owner.epoch)
                 })
             });
-            let age = now.saturating_duration_since(*at).as_secs();
+            let age = now.saturating_duration_since(*arrived).as_secs();
             report.agent.clock = report.agent.clock.map(|clock| clock.saturating_add(age));
             (*node, report)
         });
@@ -68,10 +115,9 @@ impl ReportStore {
     /// Returns the status in the fresh report of a node's live incarnation.
     pub(super) fn status(&self, now: Instant, node: &Node) -> Option<AgentStatus> {
         let reports = self.lock();
-        let (at, report) = reports.get(&node.id)?;
-        let is_current = now.saturating_duration_since(*at) <= REPORT_LIFETIME
-            && node.incarnation == Some(report.incarnation);
-        is_current.then(|| report.agent.clone())
+        let kept = reports.get(&node.id)?;
+        let is_current = kept.is_fresh(now) && node.incarnation == Some(kept.report.incarnation);
+        is_current.then(|| kept.report.agent.clone())
     }
 
     /// Whether every live incarnation has reported.
@@ -84,7 +130,7 @@ impl ReportStore {
         live.all(|live| {
             reports
                 .get(&live.node)
-                .is_some_and(|(_, report)| report.incarnation == live.id)
+                .is_some_and(|kept| kept.report.incarnation == live.id)
         })
     }
 
@@ -92,7 +138,7 @@ impl ReportStore {
     pub(super) fn hosts_active(&self, now: Instant) -> bool {
         self.lock()
             .values()
-            .any(|(at, report)| report.hosts_active && now.saturating_duration_since(*at) <= REPORT_LIFETIME)
+            .any(|kept| kept.report.hosts_active && kept.is_fresh(now))
     }
 
     /// Returns one `fact` that fresh reports state about local drives.
@@ -102,12 +148,8 @@ impl ReportStore {
         fact: fn(&weft_state::report::DriveObservations) -> &BTreeMap<weft_proto::id::DriveId, T>,
     ) -> BTreeMap<weft_proto::id::DriveId, T> {
         let reports = self.lock();
-        let fresh = reports
-            .values()
-            .filter(|(at, _)| now.saturating_duration_since(*at) <= REPORT_LIFETIME);
-        fresh
-            .flat_map(|(_, report)| fact(&report.drives).clone())
-            .collect()
+        let fresh = reports.values().filter(|kept| kept.is_fresh(now));
+        fresh.flat_map(|kept| fact(&kept.report.drives).clone()).collect()
     }
 
     /// Discards all reports.
@@ -127,7 +169,7 @@ impl ReportStore {
             .then(weft_security::unix_now)
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, AgentReport)>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Kept>> {
         self.latest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

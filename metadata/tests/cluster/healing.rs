@@ -1,5 +1,6 @@
 //! Reports, health, events and changes of the voters.
 
+use weft_metadata::client::ReportSender;
 use weft_state::events::{Event, Stamp};
 use weft_state::healing::HealCommand;
 use weft_state::map::DriveCondition;
@@ -110,7 +111,7 @@ fn reports_of_the_live_incarnation_steer_the_drive_policy() {
         report.hosts_active = true;
         report.drives.slow.insert(id);
         cluster
-            .ask(|client| async move { client.report(report).await })
+            .ask(|client| async move { ReportSender::new(client).send(&report).await })
             .is_ok()
     };
     let hosts_active = || {
@@ -129,6 +130,30 @@ fn reports_of_the_live_incarnation_steer_the_drive_policy() {
         cluster.ask(|client| async move { client.quarantined(live).await }),
         Ok(Vec::new())
     );
+}
+
+#[test]
+fn a_leader_that_lacks_the_base_of_an_update_gets_the_complete_report_at_once() {
+    let mut cluster = Cluster::start(1, 1, Timing::default());
+    let live = cluster.enliven(0);
+    cluster.wait("reports to arrive", |cluster| {
+        let seen = cluster.ask(|client| async move {
+            let mut report = AgentReport::new(live);
+            let mut sender = ReportSender::new(client.clone());
+            let mut seen = Vec::new();
+            for hosts_active in [true, false, true] {
+                if seen.len() == 2 {
+                    // This report takes the place of the sender's base.
+                    ReportSender::new(client.clone()).send(&report).await.ok()?;
+                }
+                report.hosts_active = hosts_active;
+                sender.send(&report).await.ok()?;
+                seen.push(client.status().await.ok()?.hosts_active);
+            }
+            Some(seen)
+        });
+        seen == Some(vec![true, false, true])
+    });
 }
 
 #[test]

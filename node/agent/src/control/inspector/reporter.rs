@@ -10,7 +10,7 @@ use weft_common::data_thread::DataThreadStopped;
 use weft_common::supervisor;
 use weft_health::voters::SYNC_MAX;
 use weft_leader::HEARTBEAT;
-use weft_metadata::client::MetadataClient;
+use weft_metadata::client::{MetadataClient, ReportSender};
 use weft_rdma::Verbs;
 use weft_state::healing::SILENCE;
 use weft_state::report::{AgentStatus, PendingSync, REPORT_INTERVAL};
@@ -64,6 +64,7 @@ impl Inspector {
         supervisor::spawn("adapter-prober", self.clone().probe_adapters());
         supervisor::spawn("link-prober", self.clone().probe_links(client.clone()));
         supervisor::spawn("delay-watcher", self.clone().watch_delays(client.clone()));
+        let mut sender = ReportSender::new(client.clone());
         let mut due = time::Instant::now();
         loop {
             sleep_until(due).await;
@@ -85,9 +86,9 @@ impl Inspector {
                 links::current(probed, map, &sample.map)
             };
             self.note_shutdown(&sample.map);
-            let report = sample.report.clone();
-            self.control().sample = Some((Instant::now(), Arc::new(sample)));
-            if let Err(error) = client.report(report).await {
+            let sample = Arc::new(sample);
+            self.control().sample = Some((Instant::now(), Arc::clone(&sample)));
+            if let Err(error) = sender.send(&sample.report).await {
                 tracing::debug!(%error, "the leader did not take the agent's report");
             }
         }
