@@ -11,7 +11,7 @@ use std::rc::{Rc, Weak};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use weft_block::stream::Stream;
 use weft_proto::nvme::command::submit;
 use weft_proto::nvme::event::AsyncEvent;
@@ -44,6 +44,8 @@ pub(crate) struct Association {
     ending: Cell<bool>,
     /// The controller restarts its keep-alive timer for every command, not only for a Keep Alive.
     traffic_based: Cell<bool>,
+    /// Makes the task for Keep Alives look at the completed commands before its timer expires.
+    traffic: Rc<Notify>,
 }
 
 impl Association {
@@ -56,6 +58,7 @@ impl Association {
             listeners: RefCell::default(),
             ending: Cell::new(false),
             traffic_based: Cell::new(false),
+            traffic: Rc::default(),
         })
     }
 
@@ -171,6 +174,12 @@ impl Association {
         self.traffic_based.set(true);
     }
 
+    /// Moves the timer for the next Keep Alive now, after a command has completed. Otherwise the timer expires first, only
+    /// to find that command. This saves an idle thread a wake-up for each periodic command, and is too dear for reads and writes.
+    pub(crate) fn postpone_keep_alive(&self) {
+        self.traffic.notify_one();
+    }
+
     /// Returns when the newest of the completed commands was sent. `None` without TBKAS, where only Keep Alives restart the
     /// controller's timer.
     fn kept_alive(&self) -> Option<Instant> {
@@ -189,16 +198,23 @@ impl Association {
     /// half of `kato`, and both sides can draw the same conclusions from silence with or without TBKAS.
     pub(crate) fn keep_alive(self: &Rc<Self>, admin: Rc<Connection>, kato: Duration) {
         let association = Rc::downgrade(self);
-        let mut sent = Instant::now();
+        let (mut sent, traffic) = (Instant::now(), Rc::clone(&self.traffic));
         tokio::task::spawn_local(async move {
             loop {
-                tokio::time::sleep_until((sent + kato / 2).into()).await;
+                let is_due = tokio::select! {
+                    biased;
+                    () = tokio::time::sleep_until((sent + kato / 2).into()) => true,
+                    () = traffic.notified() => false,
+                };
                 let Some(kept_alive) = association.upgrade().map(|association| association.kept_alive())
                 else {
                     return;
                 };
                 if let Some(at) = kept_alive.filter(|at| *at > sent) {
                     sent = at;
+                    continue;
+                }
+                if !is_due {
                     continue;
                 }
                 sent = Instant::now();

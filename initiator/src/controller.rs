@@ -328,6 +328,11 @@ impl Controller {
         }
     }
 
+    /// See [`Association::postpone_keep_alive`].
+    pub(crate) fn postpone_keep_alive(&self) {
+        self.association.postpone_keep_alive();
+    }
+
     /// Submits an I/O command on the next queue, round robin.
     pub(crate) fn submit_io(&self, command: Command, now: Instant) -> PendingCompletion {
         self.next_queue().submit_at(command, now)

@@ -114,6 +114,7 @@ impl Controller {
             let payload = Payload::In(bytes);
             let command = Command::new(submit::reservation_report(nsid, bytes), payload);
             let outcome = self.submit_reservation(command).await;
+            self.postpone_keep_alive();
             let data = check_completion(outcome)?;
             let needed = ReservationStatus::bytes_needed(&data).ok_or(ReservationError::Malformed)?;
             let needed = u32::try_from(needed).map_err(|_| ReservationError::Malformed)?;

@@ -40,7 +40,7 @@ pub use follower::FabricLink;
 pub(crate) use follower::Request;
 
 /// How often an incarnation checks its registration on each drive (`docs/design/overview.md`, "The owner's lease").
-const LEASE_CHECK: Duration = Duration::from_millis(300);
+pub(crate) const LEASE_CHECK: Duration = Duration::from_millis(300);
 const _: () = assert!(LEASE_CHECK.as_millis() < LEASE.as_millis());
 
 /// A drive rests when no engine has asked about its lease for this long. An engine with an open band there asks every
@@ -152,6 +152,8 @@ pub struct Fabric {
     identity: IncarnationIdentity,
     env: Rc<dyn Env>,
     began: Timestamp,
+    /// The reading at `began` of the clock that periodic work follows.
+    phase: Duration,
     entries: RefCell<BTreeMap<DriveId, Rc<Entry>>>,
     ever_added: RefCell<BTreeSet<DriveId>>,
     /// The drives whose registration Raft has not committed yet.
@@ -170,21 +172,29 @@ pub struct Fabric {
 impl Fabric {
     /// The fabric of the first data thread, with no drives yet.
     pub fn new(identity: IncarnationIdentity, env: Rc<dyn Env>) -> Rc<Self> {
+        Self::with_phase(identity, env, Duration::ZERO)
+    }
+
+    /// Like [`Self::new`], with periodic work at round readings of a clock that reads `phase` now. Incarnations that follow
+    /// the same clock check each other's drives at the same moments. Leases do not depend on that clock.
+    pub fn with_phase(identity: IncarnationIdentity, env: Rc<dyn Env>, phase: Duration) -> Rc<Self> {
         let began = env.now();
         let marks = Marks::new(Rc::clone(&env), began, Arc::default());
-        Self::with_parts(identity, env, began, marks, None)
+        Self::with_parts(identity, env, began, phase, marks, None)
     }
 
     fn with_parts(
         identity: IncarnationIdentity,
         env: Rc<dyn Env>,
         began: Timestamp,
+        phase: Duration,
         marks: Marks,
         first: Option<mpsc::UnboundedSender<Request>>,
     ) -> Rc<Self> {
         Rc::new(Self {
             identity,
             began,
+            phase,
             marks,
             env,
             entries: RefCell::default(),
@@ -399,11 +409,11 @@ impl Fabric {
         }
     }
 
-    /// Returns the next time that is a multiple of `interval` after this fabric's creation.
+    /// Returns the next time at which the clock of periodic work reads a multiple of `interval`.
     pub(crate) fn next_multiple(&self, interval: Duration) -> Timestamp {
         let now = self.env.now();
-        let into = now.0.saturating_sub(self.began.0) % interval.as_nanos() as u64;
-        Timestamp(now.0 - into).after(interval)
+        let into = (now.since(self.began) + self.phase).as_nanos() % interval.as_nanos();
+        now.after(interval.saturating_sub(Duration::from_nanos(into as u64)))
     }
 
     /// Checks a drive once: registers if the incarnation is not registered yet, and reads the Reservation Report. A

@@ -14,6 +14,7 @@ mod map_follower;
 pub(super) mod metadata;
 pub(crate) mod network;
 pub(super) mod persisted_guests;
+mod phase;
 mod presenter;
 mod report;
 mod resources;
@@ -213,7 +214,7 @@ impl DataPlane {
             origin: tokio::time::Instant::now(),
         };
         let shard = Shard::start(options.clone(), threads.remove(0), |env| {
-            Fabric::new(identity, env)
+            Fabric::with_phase(identity, env, phase::now(node))
         });
         supervisor::spawn_local("shard-inbox", inboxes.remove(0).serve(shard.clone()));
         let followed = watch::Sender::new(map.borrow().clone());

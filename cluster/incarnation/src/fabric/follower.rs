@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 use weft_proto::id::DriveId;
@@ -19,6 +20,7 @@ use crate::transport::{DriveTransport, FenceError, ReservationKey};
 pub struct FabricLink {
     identity: IncarnationIdentity,
     began: Timestamp,
+    phase: Duration,
     checks: Arc<Checks>,
     requests: mpsc::UnboundedSender<Request>,
 }
@@ -50,6 +52,7 @@ impl Fabric {
         FabricLink {
             identity: self.identity,
             began: self.began,
+            phase: self.phase,
             checks: self.marks.checks(),
             requests,
         }
@@ -75,7 +78,14 @@ impl Fabric {
     /// Returns a fabric without drives. `env` must have the same clock as the first thread's.
     pub fn follower(link: FabricLink, env: Rc<dyn Env>) -> Rc<Self> {
         let marks = Marks::new(Rc::clone(&env), link.began, link.checks);
-        Self::with_parts(link.identity, env, link.began, marks, Some(link.requests))
+        Self::with_parts(
+            link.identity,
+            env,
+            link.began,
+            link.phase,
+            marks,
+            Some(link.requests),
+        )
     }
 
     /// Adds a drive to a follower. `confirmation` is what [`Self::add`] has returned on the first thread.

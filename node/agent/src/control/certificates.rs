@@ -76,9 +76,10 @@ impl Certificates {
                 self.inspector.set_security_obstacle(error.clone());
                 last_error = error;
             }
-            let interval = match summary.map(|summary| summary.phase) {
-                Some(Phase::Open | Phase::Required) => CHECK_INTERVAL,
-                _ => ENABLING_INTERVAL,
+            let now = tokio::time::Instant::now();
+            let due = match summary.map(|summary| summary.phase) {
+                Some(Phase::Open | Phase::Required) => self.client.round_before(now + CHECK_INTERVAL),
+                _ => now + ENABLING_INTERVAL,
             };
             let seen = summary.map(|summary| summary.version);
             let changed = async {
@@ -92,7 +93,7 @@ impl Certificates {
                 }
                 std::future::pending().await
             };
-            let _ = tokio::time::timeout(interval, changed).await;
+            let _ = tokio::time::timeout_at(due, changed).await;
         }
     }
 

@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use weft_client::HostConnections;
 use weft_metadata::client::MetadataClient;
 use weft_proto::nqn::Nqn;
@@ -16,7 +16,7 @@ use weft_state::ClusterMap;
 use weft_state::hosts::{ProofCommand, Sighting};
 use weft_state::secrets::Holder;
 
-/// How often the connections are compared with the map.
+/// How often the connections are compared with the map, while either changes or the map lacks an address.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How many such rounds a connection has to last after a secret was withdrawn. One that has proved the withdrawn secret
@@ -32,7 +32,11 @@ struct Table {
 
 /// Shared by all data threads.
 #[derive(Default)]
-pub(crate) struct Roster(Mutex<Table>);
+pub(crate) struct Roster {
+    table: Mutex<Table>,
+    /// Notified when a connection is added or removed.
+    changed: Notify,
+}
 
 /// Keeps a connection in the roster.
 pub(super) struct Listed {
@@ -43,7 +47,7 @@ pub(super) struct Listed {
 
 impl Roster {
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn add(self: &Arc<Self>, host: Nqn, peer: SocketAddr) -> Listed {
@@ -51,6 +55,7 @@ impl Roster {
         table.count += 1;
         let key = (peer.ip().to_canonical(), table.count);
         table.open.entry(host.clone()).or_default().insert(key);
+        self.changed.notify_one();
         Listed {
             roster: Arc::clone(self),
             host,
@@ -93,14 +98,20 @@ impl Roster {
     pub(super) async fn report(
         self: Arc<Self>,
         client: MetadataClient,
-        map: watch::Receiver<Arc<ClusterMap>>,
+        mut maps: watch::Receiver<Arc<ClusterMap>>,
     ) {
         let mut rounds = BTreeMap::<Sighting, u32>::new();
         // A host may have more addresses than the map keeps, so each is reported only once while the host is connected.
         let mut reported = BTreeSet::<Sighting>::new();
         loop {
+            if rounds.is_empty() {
+                tokio::select! {
+                    () = self.changed.notified() => {}
+                    Ok(()) = maps.changed() => {}
+                }
+            }
             tokio::time::sleep(REPORT_INTERVAL).await;
-            let map = map.borrow().clone();
+            let map = maps.borrow_and_update().clone();
             if !map.issues_proofs() {
                 continue;
             }
@@ -137,5 +148,6 @@ impl Drop for Listed {
                 table.open.remove(&self.host);
             }
         }
+        self.roster.changed.notify_one();
     }
 }
