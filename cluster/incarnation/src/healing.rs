@@ -3,13 +3,12 @@
 //! ```text
 //!  map, bands ─► plan ──────► tasks ─► most urgent first ─► Engine::rebuild | relocate ─► checkpoint
 //!  drive usage ─► rebalance ─┘                                  │ each step
-//!                                                             budget
+//!                                                            scheduler
 //! ```
 //!
 //! Nothing here is persisted. The work that is left follows from the map and the bands, so the next owner resumes it.
 //! No safety rests on the plan either, except in `quarantine`: a wrong task costs time and never data.
 
-pub(crate) mod budget;
 mod observe;
 mod plan;
 mod quarantine;
@@ -31,18 +30,18 @@ use weft_proto::id::{DriveId, PoolId, VolumeId};
 use weft_state::ClusterMap;
 use weft_state::map::{DriveCondition, NodeState};
 use weft_volume::engine::{Engine, Opening};
-use weft_volume::seams::{Env, Timestamp};
+use weft_volume::scheduler::Limits;
+use weft_volume::seams::Timestamp;
 
 use crate::deallocation::Deallocating;
 use crate::metadata::ClusterLoad;
 use crate::ownership::{Ownership, Step};
 use crate::threads::Activity;
 use crate::time::sleep;
-use budget::{Budget, Limits};
 use observe::Observations;
 pub use plan::count_rebuilds;
 use plan::{Action, PoolViews, Task};
-use rebalance::{Balance, Trigger};
+use rebalance::{Balance, DriveChanges, Trigger};
 use volume::VolumeHealer;
 
 /// Interval of the healer's steps while there is work, and otherwise. It also steps when the map changes or a task ends.
@@ -60,8 +59,8 @@ const LOAD_DRIVES: usize = 500;
 const TASKS_MAX: usize = 8;
 
 /// The healing of one incarnation.
+#[derive(Default)]
 pub(crate) struct Healer {
-    budget: Rc<Budget>,
     volumes: RefCell<BTreeMap<VolumeId, VolumeHealer>>,
     observed: RefCell<Observations>,
     /// Every engine of this incarnation that may still have a write outstanding.
@@ -77,32 +76,23 @@ pub(crate) struct Healer {
     /// The drives with which moves were last planned, as [`ClusterMap::staying_drives_hash`] returns them. `None` if
     /// that plan was incomplete, or did not cover all volumes.
     planned_with: Cell<Option<u64>>,
+    drive_changes: DriveChanges,
+    /// What the last step has assumed for all volumes: the missing drives, whether moves are unplanned, and the staying
+    /// drives. A change makes all volumes active.
+    assumed: RefCell<(BTreeSet<DriveId>, bool, Option<u64>)>,
     cluster_hosts_active: Cell<bool>,
     wakeup: Notify,
 }
 
 impl Healer {
-    pub(crate) fn new(env: Rc<dyn Env>) -> Self {
-        Self {
-            budget: Rc::new(Budget::new(env)),
-            volumes: RefCell::default(),
-            observed: RefCell::default(),
-            writers: RefCell::default(),
-            deallocating: Deallocating::default(),
-            has_had_writers: Cell::new(false),
-            triggers: RefCell::default(),
-            load_requested: Cell::new(None),
-            is_loading: Cell::new(false),
-            is_rebalancing: Cell::new(false),
-            planned_with: Cell::new(None),
-            cluster_hosts_active: Cell::new(false),
-            wakeup: Notify::new(),
-        }
-    }
-
     /// Makes the healer take a step now.
     pub(crate) fn wake(&self) {
         self.wakeup.notify_one();
+    }
+
+    /// Drops the state of the epoch of `volume` that has been served so far.
+    pub(crate) fn forget(&self, volume: VolumeId) {
+        self.volumes.borrow_mut().remove(&volume);
     }
 
     /// Notes an engine before it writes anything, so that none of its chunks leaves quarantine early.
@@ -117,11 +107,6 @@ impl Healer {
     pub(crate) fn start_deallocating(&self) -> &Deallocating {
         self.has_had_writers.set(true);
         &self.deallocating
-    }
-
-    /// Returns the node's budget for background I/O.
-    pub(crate) fn budget(&self) -> &Rc<Budget> {
-        &self.budget
     }
 
     /// Whether chunks of `volume` are being rebuilt or moved.
@@ -164,24 +149,29 @@ impl Ownership {
         }
     }
 
-    /// Plans and starts what is due. Returns whether any work is left.
+    /// Plans and starts what is due for the active volumes. Returns whether any work is left.
     fn heal_step(self: &Rc<Self>, map: &ClusterMap) -> bool {
         let (healer, now) = (self.healer(), self.parts().env.now());
-        healer
-            .writers
-            .borrow_mut()
-            .retain(|writer| !writer.has_stopped_writing());
-        let engines = self.engines();
+        {
+            let mut writers = healer.writers.borrow_mut();
+            if writers.len() > self.engine_count() {
+                writers.retain(|writer| !writer.has_stopped_writing());
+            }
+        }
+        let mut engines = self.active_engines();
         let mut observed = healer.observed.borrow_mut();
+        let scheduler = self.parts().env.scheduler();
         observed.update(now, map, &self.parts().fabric, &engines);
+        observed.count_host_bytes(now, scheduler.host_bytes());
         let missing = observed.missing(map);
+        healer.drive_changes.follow(map);
         let slow = map
             .drives
             .values()
             .filter(|drive| drive.condition == DriveCondition::Slow);
         let slow: BTreeSet<DriveId> = slow.map(|drive| drive.id).collect();
         let mut pools = PoolViews::new(map, &missing);
-        let rebalances = !engines.is_empty() && map.policy.rebalance_data;
+        let rebalances = self.engine_count() > 0 && map.policy.rebalance_data;
         let drives = rebalances.then(|| map.staying_drives_hash());
         let is_unplanned =
             || rebalances && (healer.is_rebalancing.get() || healer.planned_with.get() != drives);
@@ -189,12 +179,16 @@ impl Ownership {
             healer.planned_with.set(None);
         }
 
+        let assumed = (missing.missing.clone(), is_unplanned(), drives);
+        if *healer.assumed.borrow() != assumed {
+            healer.assumed.replace(assumed);
+            self.activate_all();
+            engines = self.active_engines();
+        }
+
         let mut volumes = healer.volumes.borrow_mut();
-        volumes.retain(|id, state| {
-            engines
-                .get(id)
-                .is_some_and(|engine| engine.epoch() == state.engine.epoch())
-        });
+        // Idle volumes have no work.
+        let active = Vec::from_iter(engines.keys().copied());
         for (id, engine) in engines {
             // A map from before the epoch may have another geometry.
             let Some(volume) = map
@@ -223,39 +217,44 @@ impl Ownership {
             if state.start_publishing(now) {
                 self.spawn(Rc::clone(self).publish(id, state.engine.clone()));
             }
+            if is_unplanned() == healer.assumed.borrow().1 {
+                self.check_idleness(id, |active_at| state.is_settled(active_at, version, &missing));
+            }
         }
 
+        let states = || active.iter().filter_map(|id| volumes.get(id));
         let is_urgent = |state: &VolumeHealer| {
             state.progress.rebuild_bytes > 0 && state.redundancy.failures_to_spare == 0
         };
         let thread = &self.parts().thread;
-        let healers = thread.count_active(Activity::Healing, volumes.values().any(VolumeHealer::has_work));
+        let healers = thread.count_active(Activity::Healing, states().any(VolumeHealer::has_work));
         let serving = thread.count_active(Activity::ServingHosts, observed.hosts_active);
-        let mut policy = map.policy;
-        for rate in [
-            &mut policy.rebuild_min_mib_per_second,
-            &mut policy.rebuild_max_mib_per_second,
-        ] {
-            *rate = (*rate / u64::from(healers.max(1))).max((*rate).min(1));
+        let share = |rate: u64| (rate / u64::from(healers.max(1))).max(rate.min(1));
+        let limits = Limits {
+            rate_min: share(map.policy.rebuild_min_mib_per_second),
+            rate_max: share(map.policy.rebuild_max_mib_per_second),
+            hosts_are_busy: serving > 0 || healer.cluster_hosts_active.get(),
+            is_healing_urgent: states().any(is_urgent),
+        };
+        if !scheduler.set_limits(limits).is_healing_urgent && limits.is_healing_urgent {
+            tracing::info!("some data has no failure to spare, so its rebuild does not yield to hosts");
         }
-        healer.budget.set_limits(Limits {
-            policy,
-            hosts_active: serving > 0 || healer.cluster_hosts_active.get(),
-            urgent: volumes.values().any(is_urgent),
-        });
-        for _ in volumes.values().map(VolumeHealer::tasks_running).sum()..TASKS_MAX {
-            let candidates = volumes
-                .iter_mut()
-                .filter_map(|(id, state)| Some((state.next_task(now)?, *id, state)));
-            let Some((task, id, state)) = candidates.min_by_key(|(task, ..)| *task) else {
+        let running = states().map(VolumeHealer::tasks_running).sum();
+        for _ in running..TASKS_MAX {
+            let candidates = active
+                .iter()
+                .filter_map(|id| Some((volumes.get(id)?.next_task(now)?, *id)));
+            let Some((task, id)) = candidates.min_by_key(|(task, _)| *task) else {
                 break;
             };
+            let state = volumes.get_mut(&id).expect("the volume was just chosen");
             state.task_started(task);
             self.spawn(Rc::clone(self).run_task(id, state.engine.clone(), task));
         }
 
-        let has_work = volumes.values().any(VolumeHealer::has_work);
-        let is_moving = volumes.values().any(VolumeHealer::is_moving);
+        let states = || active.iter().filter_map(|id| volumes.get(id));
+        let has_work = states().any(VolumeHealer::has_work);
+        let is_moving = states().any(VolumeHealer::is_moving);
         if self.is_load_due(now, map, has_work || is_unplanned(), is_moving) {
             self.spawn(Rc::clone(self).poll_load(is_moving));
         }
@@ -263,14 +262,11 @@ impl Ownership {
     }
 
     async fn run_task(self: Rc<Self>, volume: VolumeId, engine: Engine, task: Task) {
-        let (parts, budget) = (self.parts(), &self.healer().budget);
+        let parts = self.parts();
         let step = parts.observer.begins(Step::Rebuild);
         let result = match task.action {
-            Action::Replace(column) => engine
-                .rebuild_paced(task.band, column, Rc::clone(budget) as _)
-                .await
-                .map(|_| true),
-            Action::Relocate => budget.run(task.written_bytes, engine.relocate(task.band)).await,
+            Action::Replace(column) => engine.rebuild(task.band, column).await.map(|_| true),
+            Action::Relocate => engine.relocate(task.band).await,
         };
         drop(step);
         tracing::debug!(%volume, ?task, ?result, "healing task ended");
@@ -347,7 +343,7 @@ impl Ownership {
 
     /// Plans a batch of moves in each pool that is unevenly full. The leader grants this incarnation no move to the
     /// `avoided` drives. Returns `false` if the plan had to leave out such a drive, a drive with a pending registration, or
-    /// moves that are paused.
+    /// moves that are not due yet.
     fn plan_moves(&self, map: &ClusterMap, load: &ClusterLoad, avoided: &[DriveId]) -> bool {
         let (healer, now) = (self.healer(), self.parts().env.now());
         let incarnation = self.parts().fabric.identity().incarnation;
@@ -369,8 +365,12 @@ impl Ownership {
             let Some(mut balance) = Balance::of(map, pool, &load.fills) else {
                 continue;
             };
-            let is_due = trigger.update(now, &balance, is_unplanned);
-            // After a change of drives or owners, moves that are paused still count as work.
+            let is_due = trigger.update(
+                now,
+                &balance,
+                is_unplanned && healer.drive_changes.was_last_lasting(),
+            );
+            // After a change of drives or owners, moves that are delayed or paused still count as work.
             if !(is_due || is_unplanned && balance.is_uneven()) {
                 continue;
             }
@@ -419,6 +419,7 @@ impl Ownership {
                     }
                 }
                 if is_batch_full || !state.moves.is_empty() {
+                    self.activate(*id);
                     let held = bands
                         .iter()
                         .map(|usage| usage.band.chunk_size.bytes() * u64::from(usage.band.geometry.n()));

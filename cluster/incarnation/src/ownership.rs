@@ -11,6 +11,7 @@
 
 mod admission;
 mod ending;
+mod idle;
 mod salvage;
 mod services;
 mod takeover;
@@ -40,7 +41,7 @@ use weft_volume::settings::{Description, Settings};
 use crate::batching::Batcher;
 use crate::bounds::Bounds;
 use crate::directory::RaftDirectory;
-use crate::fabric::Fabric;
+use crate::fabric::{Fabric, LEASE_CHECK};
 use crate::healing::Healer;
 use crate::metadata::{Metadata, insist};
 use crate::published::Published;
@@ -159,6 +160,7 @@ pub struct Ownership {
     /// Epochs that have a task.
     tasks: RefCell<BTreeMap<VolumeId, Owner>>,
     engines: RefCell<BTreeMap<VolumeId, Engine>>,
+    idleness: idle::Idleness,
     healer: Healer,
     salvages: salvage::Salvages,
     admission: admission::Admission,
@@ -176,13 +178,14 @@ impl Ownership {
     pub fn new(parts: Parts) -> Rc<Self> {
         parts.fabric.marks.follow(&parts.map.borrow(), parts.node);
         Rc::new(Self {
-            healer: Healer::new(Rc::clone(&parts.env)),
+            healer: Healer::default(),
             admission: admission::Admission::default(),
             batcher: Batcher::new(Rc::clone(&parts.metadata), Rc::clone(&parts.env)),
             parts,
             tasks: RefCell::default(),
             point_bytes: RefCell::default(),
             engines: RefCell::default(),
+            idleness: idle::Idleness::default(),
             salvages: salvage::Salvages::default(),
             surrenders: Surrenders::default(),
             adoptions: Default::default(),
@@ -206,6 +209,7 @@ impl Ownership {
             let Some(owner) = volume.phase.owner().filter(|owner| owner.incarnation == own) else {
                 continue;
             };
+            self.salvages.note_request(volume);
             if !self.parts.thread.runs(*id) || self.tasks.borrow().get(id) == Some(&owner) {
                 continue;
             }
@@ -258,15 +262,24 @@ impl Ownership {
         self.engines.borrow().clone()
     }
 
+    /// Returns the engine that serves `volume` now.
+    pub(crate) fn engine(&self, volume: VolumeId) -> Option<Engine> {
+        self.engines.borrow().get(&volume).cloned()
+    }
+
+    pub(crate) fn engine_count(&self) -> usize {
+        self.engines.borrow().len()
+    }
+
     /// Returns the volumes that `map` gives to this incarnation, and that run on this thread.
     fn owned<'a>(&'a self, map: &'a ClusterMap) -> impl Iterator<Item = &'a Volume> {
         let owned = map.owned_by(self.parts.fabric.identity().incarnation);
         owned.filter(|volume| self.parts.thread.runs(volume.id))
     }
 
-    /// Waits between two passes over all engines, so that a burst of map versions costs the thread little.
+    /// Waits between two passes over the active engines, so that a burst of map versions costs the thread little.
     pub(crate) async fn pause_after_pass(&self) {
-        let engines = self.engines.borrow().len() as u32;
+        let engines = self.idleness.active_count() as u32;
         if engines > PASS_ENGINES_FREE {
             self.sleep(PASS_PAUSE_PER_ENGINE * engines).await;
         }
@@ -290,9 +303,15 @@ impl Ownership {
     }
 
     /// Sleeps until the next multiple of `period`. Periodic tasks wait this way, so that an idle thread wakes once for
-    /// all of them.
+    /// all of them. While all volumes are idle, the period is shortened to a multiple of the interval of the lease checks,
+    /// for which the thread wakes anyway.
     pub(crate) async fn tick(&self, period: Duration) {
         let Parts { env, fabric, .. } = &self.parts;
+        let period = if self.idleness.are_all_idle() && period > LEASE_CHECK {
+            LEASE_CHECK * (period.as_millis() / LEASE_CHECK.as_millis()) as u32
+        } else {
+            period
+        };
         env.sleep_until(fabric.next_multiple(period)).await;
     }
 
@@ -310,10 +329,13 @@ impl Ownership {
         let took_ms = env.now().since(began).as_millis();
         tracing::info!(%volume, epoch = %owner.epoch, took_ms, "serving");
         self.engines.borrow_mut().insert(volume, engine.clone());
+        self.healer.forget(volume);
+        self.activate(volume);
         self.start_services(volume, owner, &engine);
         observer.serves(volume, owner, &engine);
         self.healer.wake();
-        self.serve(volume, owner, &engine).await;
+        let served = pin!(self.serve(volume, owner, &engine));
+        select(served, pin!(self.watch_activity(volume, &engine))).await;
         self.stopped(volume, owner);
     }
 
@@ -350,6 +372,8 @@ impl Ownership {
         if engines.get(&volume).is_some_and(is_this) {
             engines.remove(&volume);
             drop(engines);
+            self.idleness.remove(volume);
+            self.healer.forget(volume);
             self.parts.observer.stopped(volume);
         }
     }

@@ -65,6 +65,7 @@ enum Reason {
 
 struct Scrubber {
     ownership: Rc<Ownership>,
+    /// The volumes that have a pass or damage, or were active at the last step.
     volumes: BTreeMap<VolumeId, VolumeScrub>,
     starts: Starts,
     next_record_at: Timestamp,
@@ -122,6 +123,8 @@ impl Scrubber {
             return pause;
         };
         let volume = self.volumes.get_mut(&id).expect("the volume was just chosen");
+        // The next step has to take what the scrub finds.
+        self.ownership.activate(id);
         if reason == Reason::Damage {
             if let Some(band) = volume.damaged.pop_first() {
                 let scrubbed = scrub_band(&self.ownership, id, &volume.engine, band).await;
@@ -139,13 +142,17 @@ impl Scrubber {
 
     /// Brings the volumes and their passes in line with the engines and the map.
     fn follow(&mut self, map: &ClusterMap) {
-        let (now, mut before) = (self.now(), std::mem::take(&mut self.volumes));
-        let engines = self.ownership.engines();
-        let (period, count) = (map.policy.scrub_period_seconds, engines.len());
+        let (now, engines) = (self.now(), self.ownership.take_recently_active());
+        let (period, count) = (map.policy.scrub_period_seconds, self.ownership.engine_count());
+        self.volumes.retain(|id, volume| {
+            let has_work =
+                volume.pass.is_some() || !volume.damaged.is_empty() || !volume.unrepaired.is_empty();
+            let is_served = |engine: Engine| engine.epoch() == volume.engine.epoch();
+            has_work && self.ownership.engine(*id).is_some_and(is_served)
+        });
         for (id, engine) in engines {
             let epoch = engine.epoch();
-            let known = before.remove(&id).filter(|volume| volume.engine.epoch() == epoch);
-            let mut volume = known.unwrap_or_else(|| VolumeScrub {
+            let volume = self.volumes.entry(id).or_insert_with(|| VolumeScrub {
                 engine,
                 pass: None,
                 recorded: Default::default(),
@@ -173,7 +180,6 @@ impl Scrubber {
                     volume.damaged.append(&mut volume.unrepaired);
                 }
             }
-            self.volumes.insert(id, volume);
         }
     }
 
@@ -308,11 +314,11 @@ impl VolumeScrub {
     }
 }
 
-/// Scrubs one band within the node's budget. It stops, with an incomplete result, when a rebuild of the volume starts.
+/// Scrubs one band. It stops, with an incomplete result, when a rebuild of the volume starts.
 async fn scrub_band(ownership: &Ownership, volume: VolumeId, engine: &Engine, band: BandId) -> Scrubbed {
     let (env, healer) = (&*ownership.parts().env, ownership.healer());
     let deadline = env.now().after(BAND_TIMEOUT);
-    let mut scrub = pin!(engine.scrub_band_paced(band, Rc::clone(healer.budget()) as _));
+    let mut scrub = pin!(engine.scrub_band(band));
     let result = loop {
         match within(env, REBUILD_POLL_INTERVAL, scrub.as_mut()).await {
             Some(result) => break result,

@@ -10,11 +10,13 @@
 //! The engine runs on one thread, as tasks on [`crate::seams::Env::spawn`]. The tasks share a `Core`, which has the volume's
 //! identity, state, bands and map, and one state struct for each component: `write`, `read`, `checkpoint`, `compaction`,
 //! `recovery`, `rebuild`, `scrub`, `snapshots`, `base` and `sharing`, and the smaller `health`, `lease`, `space` and `tiers`.
-//! The fields of each struct are private to its module. Other components use what that module's root exports.
+//! `background` makes their work yield to hosts. The fields of each struct are private to its module. Other components use what that module's root exports.
 //!
 //! The engine does not fence other owners, monitor drives or assign volumes. `incarnation` does that, and opens an
 //! engine under an [`EpochGrant`] once the previous owner is fenced. `docs/design/engine.md` has the reasons.
 
+mod activity;
+pub(crate) mod background;
 mod base;
 mod checkpoint;
 mod compaction;
@@ -49,7 +51,8 @@ use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, DriveId, Epoch, StripeNumber};
 
 use crate::error::VolumeError;
-use crate::seams::{Pace, Seams};
+use crate::scheduler::Class;
+use crate::seams::Seams;
 use crate::settings::{Description, Settings, VolumeIdentity};
 use crate::sync::timeout_at;
 
@@ -249,7 +252,8 @@ impl Engine {
     /// freed or rebuilt meanwhile; [`VolumeError::ReplacementNotWritten`]; [`VolumeError::UnknownStripeVersion`];
     /// [`VolumeError::Directory`] if no drive can take the chunk.
     pub fn rebuild(&self, band: BandId, column: u8) -> LocalBoxFuture<'_, Result<Rebuilt, VolumeError>> {
-        rebuild::rebuild_column(&self.0, band, column, None).boxed_local()
+        let rebuild = rebuild::rebuild_column(&self.0, band, column);
+        self.0.scheduler.run(Class::Healing, rebuild).boxed_local()
     }
 
     /// Returns the bands that take no more appends, and so can be rebuilt.
@@ -266,16 +270,8 @@ impl Engine {
     /// [`VolumeError::UnknownBand`] if the band has been freed; [`VolumeError::BandChanged`] if it was freed or rebuilt
     /// meanwhile; [`VolumeError::Map`] if the map cannot be read.
     pub fn scrub_band(&self, band: BandId) -> LocalBoxFuture<'_, Result<Scrubbed, VolumeError>> {
-        scrub::scrub_band(&self.0, band, None).boxed_local()
-    }
-
-    /// Like [`Self::scrub_band`], but starts each batch of reads only when `pace` allows.
-    pub fn scrub_band_paced(
-        &self,
-        band: BandId,
-        pace: Rc<dyn Pace>,
-    ) -> LocalBoxFuture<'_, Result<Scrubbed, VolumeError>> {
-        scrub::scrub_band(&self.0, band, Some(pace)).boxed_local()
+        let scrub = scrub::scrub_band(&self.0, band);
+        self.0.scheduler.run(Class::Scrub, scrub).boxed_local()
     }
 
     /// Whether all drives of `band` are in service for reads. True for a band that has been freed.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use weft_proto::id::{DriveId, VolumeId};
 use weft_state::ClusterMap;
-use weft_state::map::{DriveState, Volume};
+use weft_state::map::DriveState;
 use weft_state::redundancy::MissingDrives;
 use weft_state::report::{AgentReport, DriveObservations, VolumeReport};
 use weft_volume::engine::Engine;
@@ -99,14 +99,12 @@ impl Observations {
             .filter(has_lasted)
             .map(|(drive, _)| *drive)
             .collect();
+    }
 
+    /// Notes the `bytes` that the thread's hosts have read and written so far.
+    pub(super) fn count_host_bytes(&mut self, now: Timestamp, bytes: u64) {
         let (counted_at, before) = self.host_bytes.unwrap_or((Timestamp(0), u64::MAX));
         if self.host_bytes.is_none() || now.since(counted_at) >= RATE_INTERVAL {
-            // A store's traffic is that of passes, or counts at its members.
-            let of_hosts = engines
-                .iter()
-                .filter(|(id, _)| !map.volumes.get(id).is_some_and(Volume::is_store));
-            let bytes: u64 = of_hosts.map(|(_, engine)| engine.host_bytes()).sum();
             let seconds = now.since(counted_at).as_secs_f64();
             self.hosts_active = bytes.saturating_sub(before) as f64 > BUSY_BYTES_PER_SECOND * seconds;
             self.host_bytes = Some((now, bytes));
@@ -133,11 +131,6 @@ impl Ownership {
         let mut report = AgentReport::new(self.parts().fabric.identity().incarnation);
         report.hosts_active = observed.hosts_active;
         report.drives = DriveObservations {
-            used: volumes
-                .values()
-                .flat_map(|volume| &volume.used)
-                .copied()
-                .collect(),
             unreachable: observed.unreachable.clone(),
             failing: observed.failing.clone(),
             slow: volumes
@@ -150,10 +143,14 @@ impl Ownership {
                 .collect(),
             ..DriveObservations::default()
         };
-        for (id, volume) in volumes.iter().filter(|(_, volume)| volume.is_surveyed()) {
+        for volume in volumes.values() {
+            report.drives.used.extend(&volume.used);
+        }
+        let surveyed = volumes.iter().filter(|(_, volume)| volume.is_surveyed());
+        let reports = surveyed.map(|(id, volume)| {
             let volume = VolumeReport {
                 epoch: Some(volume.engine.epoch()),
-                leased: volume.engine.is_leased(),
+                leased: self.is_idle(*id) || volume.engine.is_leased(),
                 redundancy: volume.redundancy.clone(),
                 healing: volume.reported_progress(),
                 staying_drives: volume.staying_drives,
@@ -165,8 +162,9 @@ impl Ownership {
                 point_bytes: self.point_bytes.borrow().get(id).copied(),
                 ..VolumeReport::default()
             };
-            report.volumes.insert(*id, volume);
-        }
+            (*id, volume)
+        });
+        report.volumes = reports.collect();
         report
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use weft_proto::band::Tier;
 use weft_proto::id::{BandId, DriveId};
 use weft_state::map::Volume;
-use weft_state::redundancy::Redundancy;
+use weft_state::redundancy::{MissingDrives, Redundancy};
 use weft_state::report::{Blocked, HealingProgress};
 use weft_volume::engine::Engine;
 use weft_volume::error::VolumeError;
@@ -81,6 +81,8 @@ struct Survey {
     map: u64,
     missing: BTreeSet<DriveId>,
     bands: u32,
+    /// Some band had another geometry than its tier, so the plan changes with time.
+    has_other_geometry: bool,
     /// A task has ended since.
     is_outdated: bool,
 }
@@ -111,6 +113,22 @@ impl VolumeHealer {
 
     pub(super) fn is_surveyed(&self) -> bool {
         self.survey.is_some()
+    }
+
+    /// Whether nothing is left to do until the engine, the map or the missing drives change. The engine has not changed since
+    /// `active_at`, and `map_version` is the last version that concerned the volume.
+    pub(super) fn is_settled(&self, active_at: Timestamp, map_version: u64, missing: &MissingDrives) -> bool {
+        let is_current = |survey: &Survey| {
+            survey.at > active_at && survey.map == map_version && survey.missing == missing.missing
+        };
+        let survey = self.survey.as_ref().filter(|survey| is_current(survey));
+        survey.is_some_and(|survey| !survey.is_outdated && !survey.has_other_geometry)
+            && !self.has_work()
+            && self.progress.rebalance_bytes == 0
+            && self.queue.is_empty()
+            && self.history.is_empty()
+            && self.unpublished_since.is_none()
+            && !self.is_publishing
     }
 
     /// Whether chunks have to leave a drive or a geometry, or are being moved.
@@ -174,6 +192,7 @@ impl VolumeHealer {
             map: map_version,
             missing: missing.missing.clone(),
             bands: bands.len() as u32,
+            has_other_geometry: false,
             is_outdated: false,
         });
         self.used.clear();
@@ -240,6 +259,9 @@ impl VolumeHealer {
         let empty = empty.map(|usage| &*usage.band);
         redundancy.fenceable = view.placed.assess_volume(missing, geometry, empty).intact;
 
+        if let Some(survey) = &mut self.survey {
+            survey.has_other_geometry |= bands.iter().any(|usage| usage.band.geometry != geometry);
+        }
         let is_wide = view.has_full_width(geometry);
         let mut delay = Duration::from_secs(map.policy.rebuild_delay_seconds);
         if !pool.pressure.is_none() {

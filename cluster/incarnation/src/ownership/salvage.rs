@@ -56,9 +56,20 @@ fn root_lost(is_store: bool) -> String {
 pub(super) struct Salvages {
     /// Engines that are handing their volume over for a salvage, or have done so.
     predecessors: RefCell<BTreeMap<VolumeId, Engine>>,
+    /// Volumes that may have a pending request. Such a volume need not be served.
+    requested: RefCell<BTreeSet<VolumeId>>,
     /// Volumes for which a task runs.
     busy: RefCell<BTreeSet<VolumeId>>,
     counts: RefCell<BTreeMap<VolumeId, Count>>,
+}
+
+impl Salvages {
+    /// Notes the request for a `volume` of this incarnation, if there is one.
+    pub(super) fn note_request(&self, volume: &Volume) {
+        if volume.salvage.pending.is_some() {
+            self.requested.borrow_mut().insert(volume.id);
+        }
+    }
 }
 
 /// The last count of a volume's lost blocks.
@@ -91,8 +102,14 @@ impl Ownership {
         let is_ordered = |id: &VolumeId| owned(id).is_some_and(|volume| volume.salvage.ordered().is_some());
         salvages.predecessors.borrow_mut().retain(|id, _| is_ordered(id));
         salvages.counts.borrow_mut().retain(|id, _| owned(id).is_some());
-        for volume in self.owned(map) {
-            let engine = self.engines.borrow().get(&volume.id).cloned();
+        let is_requested = |id: &VolumeId| owned(id).is_some_and(|volume| volume.salvage.pending.is_some());
+        salvages.requested.borrow_mut().retain(is_requested);
+        // An engine that has lost blocks to count is never idle.
+        let mut visited = salvages.requested.borrow().clone();
+        visited.extend(self.active_engines().into_keys());
+        visited.retain(|id| self.parts.thread.runs(*id));
+        for volume in visited.iter().filter_map(owned) {
+            let engine = self.engine(volume.id);
             let engine = engine.filter(|engine| engine.epoch() == volume.epoch);
             let has_work = volume.salvage.pending.is_some()
                 || engine

@@ -1,4 +1,4 @@
-//! Periodic checks of all volumes of an incarnation: the total size of their logs and caches, and their leases.
+//! Periodic checks of the volumes of an incarnation: the total size of their logs and caches, and their leases.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,6 +11,7 @@ use weft_state::map::Volume;
 use weft_volume::engine::Engine;
 
 use super::{Ownership, Parts};
+use crate::bounds::Bounds;
 use crate::lease_loss::{Change, LeaseWatch};
 use crate::threads::Activity;
 use crate::time::within;
@@ -45,10 +46,29 @@ impl Ownership {
         let busy: Rc<RefCell<BTreeSet<VolumeId>>> = Rc::default();
         loop {
             self.tick(self.bounds_period()).await;
+            let bounds = bounds.share(thread.count_active(Activity::Owning, self.engine_count() > 0));
+            let (active, idle, most) = (
+                self.active_engines(),
+                self.idleness.held(),
+                settings.map.cache_bytes,
+            );
+            let rest = Bounds {
+                log_bytes: bounds.log_bytes.saturating_sub(idle.log_bytes),
+                cache_bytes: bounds.cache_bytes.saturating_sub(idle.cached_bytes),
+                ..bounds
+            };
+            // Idle volumes are visited only if the active volumes need more than the idle ones leave.
+            let has_room = cache_limit == most
+                && idle.log_bytes <= bounds.log_bytes
+                && idle.cached_bytes <= bounds.cache_bytes
+                && rest.cache_limit(active.values(), most, most) == most
+                && rest.longest_log(active.iter()).is_none();
+            if has_room {
+                continue;
+            }
             let longest = {
                 let engines = self.engines.borrow();
-                let bounds = bounds.share(thread.count_active(Activity::Owning, !engines.is_empty()));
-                cache_limit = bounds.cache_limit(engines.values(), cache_limit, settings.map.cache_bytes);
+                cache_limit = bounds.cache_limit(engines.values(), cache_limit, most);
                 for engine in engines.values() {
                     engine.set_cache_limit(cache_limit);
                 }
@@ -68,9 +88,9 @@ impl Ownership {
         }
     }
 
-    /// A thread without engines has nothing to bound, and checks only when it wakes for the leases.
+    /// Without active volumes no log or cache grows, so the thread checks only when it wakes for the leases.
     fn bounds_period(&self) -> Duration {
-        if self.engines.borrow().is_empty() {
+        if self.idleness.active_count() == 0 {
             LEASE_POLL
         } else {
             BOUNDS_POLL
@@ -98,14 +118,18 @@ impl Ownership {
             if now.since(slept_at) > OWN_STALL || self.parts.map.borrow().shutdown.is_some() {
                 resumed_at = now;
             }
-            let changes = {
-                let engines = self.engines.borrow();
-                let leases = engines
-                    .iter()
-                    .map(|(volume, engine)| ((*volume, engine.epoch()), engine.is_leased()));
-                // Round the time to whole periods, so that the jitter of a wake-up does not add a period to the timeout.
-                watch.poll(fabric.next_multiple(LEASE_POLL), leases)
-            };
+            self.check_idle_leases();
+            let engines = self.active_engines();
+            let leases = engines.iter().map(|(volume, engine)| {
+                let is_leased = engine.is_leased();
+                if !is_leased {
+                    // The volume must not become idle before a poll has seen its lease return.
+                    self.activate(*volume);
+                }
+                ((*volume, engine.epoch()), is_leased)
+            });
+            // Round the time to whole periods, so that the jitter of a wake-up does not add a period to the timeout.
+            let changes = watch.poll(fabric.next_multiple(LEASE_POLL), leases);
             for change in changes {
                 match change {
                     Change::Lost(volume, epoch) => {
@@ -121,14 +145,11 @@ impl Ownership {
                     }
                 }
             }
-            let without_lease: Vec<Engine> = {
-                let engines = self.engines.borrow();
-                let without_lease = engines
-                    .iter()
-                    .filter(|(volume, engine)| watch.has_lost_lease(**volume, engine.epoch()));
-                without_lease.map(|(_, engine)| engine.clone()).collect()
-            };
-            without_lease.iter().for_each(Engine::seek_lease);
+            for (volume, engine) in engines {
+                if watch.has_lost_lease(volume, engine.epoch()) {
+                    engine.seek_lease();
+                }
+            }
             // Without a leader no other node would take the volumes over, and the map would not show which other nodes are
             // down.
             if now.since(resumed_at) > CUT_OFF
@@ -152,11 +173,6 @@ impl Ownership {
     fn is_cut_off(&self) -> bool {
         let Parts { fabric, map, .. } = &self.parts;
         let map = map.borrow();
-        let engines = self.engines.borrow();
-        let is_served = |volume: &Volume| engines.get(&volume.id).is_some_and(Engine::is_leased);
-        if self.owned(&map).all(is_served) {
-            return false;
-        }
         // A stalled agent needs two checks to confirm its drives again.
         let silence = (map.policy.node_timeout() + CUT_OFF).max(map.policy.stall_timeout() + 2 * LEASE_POLL);
         let mut homes = BTreeMap::new();
@@ -167,7 +183,10 @@ impl Ownership {
         {
             *homes.entry(map.home(drive)).or_insert(true) &= fabric.has_lost(drive.id, silence);
         }
+        let engines = self.engines.borrow();
+        let is_served = |volume: &Volume| engines.get(&volume.id).is_some_and(Engine::is_leased);
         2 * homes.values().filter(|is_lost| **is_lost).count() > homes.len()
+            && !self.owned(&map).all(is_served)
     }
 
     /// Whether the metadata service replies now. The probe is a command that changes nothing.

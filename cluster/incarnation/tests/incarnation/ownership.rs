@@ -34,6 +34,8 @@ use weft_volume::settings::Settings;
 use weft_volume::testing::World;
 use weft_volume::testing::drive::{DriveSpec, Health};
 
+mod idle;
+
 const VOLUME: VolumeId = VolumeId(1);
 const NODES: u32 = 3;
 const KEY: ReservationKey = ReservationKey(1);
@@ -238,9 +240,14 @@ fn add_pool_with_volume(service: &Service, volume: VolumeId, class: DriveClass) 
         domain: DomainLevel::Node,
         classes: BTreeSet::from([class]),
     }));
+    add_volume(service, volume, PoolId(number.into()));
+}
+
+fn add_volume(service: &Service, volume: VolumeId, pool: PoolId) {
+    let number = volume.0 as u8;
     service.must(Command::CreateVolume(NewVolume {
         name: format!("v{number}"),
-        pool: PoolId(number.into()),
+        pool,
         size_bytes: 1 << 20,
         block_bytes: 4096,
         geometry: None,
@@ -285,8 +292,13 @@ struct Scene {
 
 impl Scene {
     fn new() -> Self {
+        Self::with_env(|env| env)
+    }
+
+    /// Creates a scene whose incarnation runs on what `wrap` makes of the world's environment.
+    fn with_env(wrap: impl FnOnce(Rc<dyn Env>) -> Rc<dyn Env>) -> Self {
         let world = World::new(1);
-        let env: Rc<dyn Env> = world.env(world.incarnation());
+        let env = wrap(world.env(world.incarnation()));
         let service = Service {
             state: Rc::default(),
             map: Published::new(Arc::default()),

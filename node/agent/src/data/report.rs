@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use weft_proto::id::{DriveId, Epoch, NodeId, VolumeId};
+use weft_proto::id::{DriveId, Epoch, IncarnationId, NodeId, VolumeId};
 use weft_state::ClusterMap;
 use weft_state::map::Phase;
 use weft_state::redundancy::MissingDrives;
@@ -41,7 +41,7 @@ pub(crate) struct Sample {
 
 /// The history that the rates of one shard's volumes are computed from.
 #[derive(Default)]
-pub(super) struct VolumeSampler(BTreeMap<(VolumeId, Option<Epoch>), VolumeHistory>);
+pub(super) struct VolumeSampler(BTreeMap<VolumeId, VolumeHistory>);
 
 /// What the data plane remembers of its previous sample.
 #[derive(Default)]
@@ -49,14 +49,30 @@ struct PreviousSample {
     unserved_since: BTreeMap<VolumeId, Instant>,
     /// The drives that were missing at the previous sample.
     missing: BTreeSet<DriveId>,
+    facts: MapFacts,
+}
+
+/// What a report needs to know of all volumes. It is worked out once for each map.
+#[derive(Default)]
+struct MapFacts {
+    map: Arc<ClusterMap>,
+    /// The cluster keys that this agent should have.
+    keys: Vec<String>,
+    /// The volumes that no live incarnation serves.
+    unserved: Vec<VolumeId>,
+    /// The volumes that this incarnation should serve.
+    own: Vec<VolumeId>,
 }
 
 #[derive(Default)]
 struct VolumeHistory {
+    epoch: Option<Epoch>,
     /// Oldest first.
     counters: VecDeque<Counters>,
     without_lease_since: Option<Instant>,
     usage_due: Option<Instant>,
+    /// The usage was measured while the volume was idle, and the volume has been idle since.
+    is_usage_final: bool,
     stored_bytes: u64,
     logical_bytes: u64,
     live_bytes: u64,
@@ -76,8 +92,7 @@ impl Shard {
         let now = Instant::now();
         let sampler = &mut *self.sampler.borrow_mut();
         let mut report = self.ownership.report();
-        let mut host_io = BTreeMap::new();
-        let mut before = std::mem::take(&mut sampler.0);
+        let mut host_io = Vec::with_capacity(report.volumes.len());
         report.volumes.retain(|id, volume| {
             let Some((engine, has_lease)) = self.presenter.engine(*id) else {
                 return false;
@@ -85,29 +100,37 @@ impl Shard {
             volume.is_locked = engine.is_locked();
             volume.filter_error = self.presenter.filters(*id).and_then(|filters| filters.retry());
             volume.delayed_commands = self.presenter.delayed_commands(*id);
-            let key = (*id, volume.epoch);
-            let mut history = before.remove(&key).unwrap_or_default();
+            let history = sampler.0.entry(*id).or_default();
+            if history.epoch != volume.epoch {
+                *history = VolumeHistory {
+                    epoch: volume.epoch,
+                    ..VolumeHistory::default()
+                };
+            }
             // Not the engine's own lease, which lapses for a moment whenever it seals a band.
             volume.leased = history.counts_as_leased(now, has_lease);
             let io = engine.host_io();
             history.update_rates(now, io, volume);
-            history.update_usage(now, &engine, volume);
-            if self
-                .followed
-                .borrow()
-                .volumes
-                .get(id)
-                .is_some_and(|found| found.is_store())
-            {
+            history.update_usage(now, &engine, self.ownership.is_idle(*id), volume);
+            let is_store = || {
+                self.followed
+                    .borrow()
+                    .volumes
+                    .get(id)
+                    .is_some_and(|found| found.is_store())
+            };
+            if volume.io != IoRates::default() && is_store() {
                 // Hosts' reads of shared blocks count at their own volumes.
                 volume.io = Default::default();
             }
-            sampler.0.insert(key, history);
-            host_io.insert(*id, io);
+            host_io.push((*id, io));
             true
         });
+        if sampler.0.len() > report.volumes.len() {
+            sampler.0.retain(|id, _| report.volumes.contains_key(id));
+        }
         self.presenter.report_hosts(&mut report);
-        (report, host_io)
+        (report, BTreeMap::from_iter(host_io))
     }
 }
 
@@ -152,9 +175,10 @@ impl Sampler {
         }
         let map = self.threads.applied_map();
         let previous = &mut *self.previous.borrow_mut();
-        let needed = map.needed_keys();
-        let current = map.cluster_key.as_deref().filter(|_| !needed.is_empty());
-        for id in needed.into_keys().chain(current) {
+        if !Arc::ptr_eq(&previous.facts.map, &map) {
+            previous.facts = MapFacts::of(&map, report.incarnation);
+        }
+        for id in previous.facts.keys.iter().map(String::as_str) {
             if self.cluster_keys.get(id).is_none() {
                 report.missing_keys.insert(id.to_owned());
             } else if self.cluster_keys.is_unstored(id) {
@@ -166,7 +190,7 @@ impl Sampler {
             .drives
             .left_out
             .extend(self.cache_drive.as_ref().and_then(CacheDrive::left_out));
-        report.unserved = previous.unserved(Instant::now(), &map, &report);
+        report.unserved = previous.unserved(Instant::now(), &report);
         // The volumes may have been assessed just before the latest map arrived.
         let missing = MissingDrives::of(&map).missing;
         report.missing_drives = &missing & &previous.missing;
@@ -180,25 +204,38 @@ impl Sampler {
     }
 }
 
+impl MapFacts {
+    fn of(map: &Arc<ClusterMap>, incarnation: IncarnationId) -> Self {
+        let needed = map.needed_keys();
+        let current = map.cluster_key.as_deref().filter(|_| !needed.is_empty());
+        let mut facts = Self {
+            map: Arc::clone(map),
+            keys: needed.into_keys().chain(current).map(str::to_owned).collect(),
+            ..Self::default()
+        };
+        for volume in map.volumes.values().filter(|_| map.shutdown.is_none()) {
+            match volume.phase {
+                Phase::Serving { owner } if owner.incarnation == incarnation => facts.own.push(volume.id),
+                Phase::Serving { owner } if map.is_live(owner.incarnation) => {}
+                Phase::Deleting { .. } => {}
+                Phase::Serving { .. } | Phase::Unowned | Phase::Recovering { .. } => {
+                    facts.unserved.push(volume.id)
+                }
+            }
+        }
+        facts
+    }
+}
+
 impl PreviousSample {
     /// Returns the volumes that have not been served at any sample for [`FAILOVER_MAX`].
-    fn unserved(&mut self, now: Instant, map: &ClusterMap, report: &AgentReport) -> BTreeSet<VolumeId> {
-        let unserved = map.volumes.values().filter(|volume| match volume.phase {
-            _ if map.shutdown.is_some() => false,
-            Phase::Unowned | Phase::Recovering { .. } => true,
-            Phase::Serving { owner } if owner.incarnation == report.incarnation => {
-                !report.volumes.contains_key(&volume.id)
-            }
-            Phase::Serving { owner } => !map.is_live(owner.incarnation),
-            Phase::Deleting { .. } => false,
-        });
+    fn unserved(&mut self, now: Instant, report: &AgentReport) -> BTreeSet<VolumeId> {
+        let own = self.facts.own.iter();
+        let unserved = own
+            .filter(|id| !report.volumes.contains_key(id))
+            .chain(&self.facts.unserved);
         self.unserved_since = unserved
-            .map(|volume| {
-                (
-                    volume.id,
-                    self.unserved_since.get(&volume.id).copied().unwrap_or(now),
-                )
-            })
+            .map(|id| (*id, self.unserved_since.get(id).copied().unwrap_or(now)))
             .collect();
         let overdue = self
             .unserved_since
@@ -238,8 +275,10 @@ impl VolumeHistory {
         report.out_of_space = io.refused_blocks > first.io.refused_blocks;
     }
 
-    fn update_usage(&mut self, now: Instant, engine: &Engine, report: &mut VolumeReport) {
-        if self.usage_due.is_none_or(|due| due <= now) {
+    fn update_usage(&mut self, now: Instant, engine: &Engine, is_idle: bool, report: &mut VolumeReport) {
+        self.is_usage_final &= is_idle;
+        if !self.is_usage_final && self.usage_due.is_none_or(|due| due <= now) {
+            self.is_usage_final = is_idle;
             let stats = engine.stats();
             (self.stored_bytes, self.allocated_bytes) = (stats.stored_bytes, stats.allocated_bytes);
             self.logical_bytes = stats.logical_bytes;

@@ -17,6 +17,7 @@ use super::write;
 use crate::band::Phase;
 use crate::error::VolumeError;
 use crate::seams::{LEASE, LEASE_DRIFT, Timestamp};
+use crate::sync::{Changed, Notify};
 
 /// State of the lease.
 #[derive(Default)]
@@ -25,12 +26,19 @@ pub(crate) struct LeaseState {
     until: Cell<u64>,
     /// The engine has been without a lease for a while, so stripes exclude drives that do not confirm one.
     seeking: Cell<bool>,
+    /// Notified when a command finds `until` in the past.
+    used: Rc<Notify>,
 }
 
 impl LeaseState {
     /// Discards the cached expiry, because a band that it may depend on was sealed.
     pub(crate) fn invalidate(&self) {
         self.until.set(0);
+    }
+
+    /// Completes when a command next has to renew the lease.
+    pub(crate) fn next_use(&self) -> Changed {
+        self.used.changed()
     }
 }
 
@@ -39,16 +47,17 @@ pub(crate) async fn wait_until_valid(core: &Rc<Core>) -> Result<(), VolumeError>
     loop {
         let changed = core.changed.changed();
         core.check_running()?;
-        if is_valid(core) || planted(Bug::CompleteWithoutLease) {
+        if is_valid_at(core, core.deps.env.now()) || planted(Bug::CompleteWithoutLease) {
             return Ok(());
         }
         core.changed_or_retry(changed).await;
     }
 }
 
-/// Whether the lease is valid now.
+/// Whether the lease is valid now. It leaves the cached expiry alone, so asking is not a use of the lease.
 pub(crate) fn is_valid(core: &Core) -> bool {
-    is_valid_at(core, core.deps.env.now())
+    let now = core.deps.env.now();
+    now.0 < core.lease.until.get() || now < check_drives(core, now)
 }
 
 /// Whether the lease is valid at `now`. The caller must have read `now` after finishing the I/O that it completes.
@@ -56,12 +65,19 @@ pub(crate) fn is_valid_at(core: &Core, now: Timestamp) -> bool {
     if now.0 < core.lease.until.get() {
         return true;
     }
-    let until = compute_expiry(core);
+    let until = check_drives(core, now);
     core.lease.until.set(until.0);
+    core.lease.used.notify();
+    now < until
+}
+
+/// Returns the expiry that the drives' latest confirmations give. A valid lease ends the search for other drives.
+fn check_drives(core: &Core, now: Timestamp) -> Timestamp {
+    let until = compute_expiry(core);
     if now < until {
         core.lease.seeking.set(false);
     }
-    now < until
+    until
 }
 
 /// Tries to move the lease to other drives, for an engine that has been without one for a while. Hosts get no

@@ -5,9 +5,12 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use weft_proto::band::ChunkAddress;
 use weft_proto::id::{BandId, DriveId};
+
+use crate::sync::{Changed, Notify};
 
 /// Rows that one incident covers: 1 MiB, about the unit in which flash fails. Guessed.
 const INCIDENT_ROWS: u32 = 256;
@@ -23,6 +26,7 @@ pub(crate) struct Damage {
     unreported: RefCell<BTreeMap<DriveId, u64>>,
     /// Bands with an incident since their last scrub.
     unscrubbed: RefCell<BTreeSet<BandId>>,
+    found: Rc<Notify>,
 }
 
 impl Damage {
@@ -38,13 +42,19 @@ impl Damage {
         }
         incidents.insert(incident);
         *self.unreported.borrow_mut().entry(chunk.drive).or_default() += 1;
-        self.unscrubbed.borrow_mut().insert(band);
+        self.request_scrub(band);
         true
     }
 
     /// Has `band` scrubbed, which finds the row of its medium error.
     pub(crate) fn request_scrub(&self, band: BandId) {
         self.unscrubbed.borrow_mut().insert(band);
+        self.found.notify();
+    }
+
+    /// Completes when there is next something to take.
+    pub(crate) fn next_finding(&self) -> Changed {
+        self.found.changed()
     }
 
     /// Returns the incidents since the last call, by drive.
