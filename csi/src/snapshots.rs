@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tonic::Status;
-use weft_client::{Client, Scope, SnapshotInfo, VolumeRecord};
+use weft_client::{Client, Scope, SnapshotInfo, VolumeRecord, poll_interval};
 
 use crate::proto::{self, SnapshotEntry, Timestamp};
 use crate::request::{Result, status, unless_gone};
@@ -107,7 +107,7 @@ pub(crate) async fn delete(client: &Client, ids: &[&str]) -> Result<()> {
         {
             unless_gone(client.flatten_volume(&clone.name).await)?;
         }
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        tokio::time::sleep(poll_interval(started.elapsed())).await;
     }
     deletion::release_kept(client, Some(scope)).await
 }

@@ -10,7 +10,8 @@ import { table } from "./listing.js";
 
 /** @typedef {import("./api.js").Task} Task */
 
-const POLL_MS = 500;
+/** Returns the pause before the next poll, which grows with the wait. @param {number} started */
+const pollInterval = (started) => Math.min(3 + (performance.now() - started) / 8, 500);
 
 /**
  * Says how a task that is done has ended. A verification that finds damage is done too.
@@ -47,6 +48,7 @@ export async function start(title, target, request) {
   const note = h("p", { class: "muted" }, "It goes on if you close this. The page Backups lists it.");
   const dialog = tell(title, state, note);
   state.onclick = (event) => event.target instanceof HTMLAnchorElement && dialog.close();
+  const started = performance.now();
   const poll = async () => {
     try {
       task = await call("GET", path`/tasks/${task.id}`);
@@ -56,9 +58,9 @@ export async function start(title, target, request) {
     }
     note.hidden = task.state !== "running";
     if (task.state !== "running") announceChange();
-    else if (dialog.open) setTimeout(poll, POLL_MS);
+    else if (dialog.open) setTimeout(poll, pollInterval(started));
   };
-  setTimeout(poll, POLL_MS);
+  setTimeout(poll, pollInterval(started));
 }
 
 /** Returns this agent's tasks on backups. @returns {Promise<Task[]>} */

@@ -110,12 +110,13 @@ class Client:
     def wait(self, task: Json) -> None:
         """Wait for a task that runs in the cluster, unless its subject is deleted. A lasting block is an ApiError."""
         current: Json | None = task
-        unblocked_at = time.monotonic()
+        started = unblocked_at = time.monotonic()
         while current is not None and current["state"] == "running":
             # The cluster's tasks have a message only while they are blocked.
             if not current["message"]:
                 unblocked_at = time.monotonic()
             elif time.monotonic() - unblocked_at > BLOCKED_SECONDS:
                 raise ApiError(409, f"task {task['id']} makes no progress: {current['message']}")
-            time.sleep(0.5)
+            # The pause grows with the wait, so short work ends the wait soon, and long work costs few requests.
+            time.sleep(min(0.003 + (time.monotonic() - started) / 8, 0.5))
             current = self.find("GET", path("tasks", task["id"]))

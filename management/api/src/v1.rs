@@ -16,8 +16,6 @@ mod snapshots;
 mod tasks;
 mod volumes;
 
-use std::time::Duration;
-
 use axum::http::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -25,9 +23,6 @@ use weft_client::{Client, ErrorKind};
 
 use crate::Failure;
 use crate::operation::{Call, Operation};
-
-/// Interval at which a job asks how far the cluster is.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) fn operations() -> Vec<Operation> {
     let nouns = [

@@ -12,17 +12,13 @@ use weft_state::{ClusterMap, Command, Reply, Scope};
 
 use crate::IN_NO_CLUSTER;
 use crate::agent::Link;
-use crate::{Error, ErrorKind, Result, events, refusal, validate};
+use crate::{Error, ErrorKind, Result, events, poll_interval, refusal, validate};
 
 /// Default for [`Client::with_timeout`].
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Time to search for a leader before checking whether the first agent belongs to a cluster at all.
 const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Intervals between reads of the cluster map while waiting for a change: a quarter of the time so far, within these.
-const MAP_POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
-const MAP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A client of one cluster: the first one that replies to it.
 ///
@@ -194,7 +190,7 @@ impl Client {
             let map = self.map_at_any_level(scope).await?;
             match check_floor(&map) {
                 Err(_) if start.elapsed() < MIGRATION_TIMEOUT.min(self.timeout) => {
-                    tokio::time::sleep(MAP_POLL_INTERVAL).await;
+                    tokio::time::sleep(poll_interval(start.elapsed())).await;
                 }
                 checked => return checked.map(|()| map),
             }
@@ -274,7 +270,7 @@ impl Client {
             if holds || start.elapsed() > self.timeout {
                 return Ok((holds, map));
             }
-            tokio::time::sleep((start.elapsed() / 4).clamp(MAP_POLL_INTERVAL_MIN, MAP_POLL_INTERVAL)).await;
+            tokio::time::sleep(poll_interval(start.elapsed())).await;
         }
     }
 

@@ -1,7 +1,6 @@
 //! The filters that nodes provide and that volumes use (`docs/operating/filters.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use schemars::JsonSchema;
@@ -15,12 +14,10 @@ use weft_state::command::NewVolume;
 use weft_state::map::{Node, Volume};
 
 use crate::volume::volume_named;
-use crate::{Client, Error, ErrorKind, Result, VolumeSpec, agent, format_names, view};
+use crate::{Client, Error, ErrorKind, Result, VolumeSpec, agent, format_names, poll_interval, view};
 
 /// The most nodes that are asked whether a filter accepts its parameters.
 const NODES_ASKED_MAX: usize = 16;
-
-const OWNER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One version of a filter that a node or a volume has.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
@@ -106,7 +103,7 @@ impl Client {
         let values = loop {
             match self.filter_values(name).await {
                 Err(error) if error.kind() == ErrorKind::Unreachable && started.elapsed() < self.timeout => {
-                    sleep(OWNER_POLL_INTERVAL).await;
+                    sleep(poll_interval(started.elapsed())).await;
                 }
                 result => break result?,
             }

@@ -21,7 +21,7 @@ use crate::adapter::CONNECT_WAIT;
 use crate::cluster::cluster_id;
 use crate::owners::Owners;
 use crate::volume::volume_named;
-use crate::{Client, Detachment, Error, Result, agent, qemu, validate, view};
+use crate::{Client, Detachment, Error, Result, agent, poll_interval, qemu, validate, view};
 
 /// Within this time the leader declares an agent dead that has stopped replying, also after an election. Guessed.
 const DEATH_WAIT: Duration = Duration::from_secs(10);
@@ -162,7 +162,7 @@ impl Client {
         check_no_other_guest(self, map, volume, None).await?;
         sleep(CONNECT_WAIT).await;
         let mut silent = check_no_other_guest(self, map, volume, None).await?;
-        let deadline = Instant::now() + DEATH_WAIT;
+        let started = Instant::now();
         loop {
             let latest = self.map_without_volumes().await?;
             let is_up = |node: &Node| {
@@ -175,7 +175,7 @@ impl Client {
             let Some(node) = silent.first() else {
                 return Ok(());
             };
-            if Instant::now() > deadline {
+            if started.elapsed() > DEATH_WAIT {
                 let message = format!(
                     "node {} may have a guest of volume {}: the node is up, but its agent at {} does not reply",
                     node.name, volume.name, node.control_address
@@ -184,7 +184,7 @@ impl Client {
                     "stop that guest, and detach its NQN with `weft volume detach --host`"
                 )));
             }
-            sleep(CONNECT_WAIT / 4).await;
+            sleep(poll_interval(started.elapsed())).await;
         }
     }
 

@@ -10,12 +10,10 @@ use weft_state::Scope;
 use weft_state::map::Volume;
 use weft_state::redundancy::VolumeHealth;
 
-use crate::{Client, Error, Result};
+use crate::{Client, Error, Result, poll_interval};
 
 /// How long a volume may be unavailable before a new mount is refused. It covers a failover.
 const FAILOVER_WAIT: Duration = Duration::from_secs(10);
-
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a call waits before it asks whether its volume is lost, and between two such questions.
 const LOSS_INTERVAL: Duration = Duration::from_secs(2);
@@ -68,21 +66,21 @@ impl Client {
         let Some(volume) = map.existing_volumes().find(presents) else {
             return Ok(());
         };
-        let deadline = Instant::now() + FAILOVER_WAIT;
+        let started = Instant::now();
         loop {
             let health = self.assessment_of(&Scope::of([volume.id])).await?;
             let status = health.volumes.get(&volume.id);
             let Some(status) = status.filter(|status| status.health >= VolumeHealth::Unavailable) else {
                 return Ok(());
             };
-            if status.health == VolumeHealth::Lost || status.is_locked || Instant::now() >= deadline {
+            if status.health == VolumeHealth::Lost || status.is_locked || started.elapsed() >= FAILOVER_WAIT {
                 if is_being_salvaged(volume) {
                     return Ok(());
                 }
                 return Err(Error::refused(format!("volume {} is not served", volume.name))
                     .with_hint(message!("`weft health` says why")));
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(poll_interval(started.elapsed())).await;
         }
     }
 }

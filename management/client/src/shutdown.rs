@@ -14,13 +14,14 @@ use weft_state::shutdown::ShutdownCommand;
 
 use crate::agent_state::AgentState;
 use crate::owners::Owners;
-use crate::{Client, Error, ErrorKind, Result, format_duration, view};
+use crate::{Client, Error, ErrorKind, Result, format_duration, poll_interval, view};
 
 /// How long a shutdown waits for hosts by default. Guessed: the time in which guests shut down.
 pub const SHUTDOWN_GRACE: Duration = Duration::from_secs(60);
 /// The longest time for which a shutdown waits for hosts.
 pub const SHUTDOWN_GRACE_MAX: Duration = Duration::from_secs(3600);
 
+/// The interval at which a shutdown checks for hosts, which reads all volumes, and for the loss of the leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Longer than an election.
 const LEADER_SEARCH: Duration = Duration::from_secs(3);
@@ -147,8 +148,9 @@ impl Client {
 
     async fn wait_until_agents_know(&self, map: &ClusterMap) {
         let know = |owners: Owners| owners.agents.values().flatten().all(AgentState::is_shut_down);
+        let started = Instant::now();
         while !know(Owners::query_all(self, map).await) {
-            sleep(POLL_INTERVAL).await;
+            sleep(poll_interval(started.elapsed())).await;
         }
     }
 

@@ -14,11 +14,10 @@ use weft_state::{ClusterMap, Feature, Scope};
 
 use crate::owners::{Connections, Owners};
 use crate::volume::volume_named;
-use crate::{Client, ConnectedHost, Error, Result, format_names};
+use crate::{Client, ConnectedHost, Error, Result, format_names, poll_interval};
 
 /// The connections of a machine that has died end within its keep-alive timeout of 5 s.
 const DISCONNECT_WAIT: Duration = Duration::from_secs(8);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Client {
     /// Below level 9, checks that no other writer has come at the same time as `host`, and otherwise revokes `host`. Of two
@@ -78,14 +77,14 @@ impl Client {
         volume: &Volume,
         is_meant: impl Fn(&Nqn) -> bool,
     ) -> Connections {
-        let deadline = Instant::now() + DISCONNECT_WAIT;
+        let started = Instant::now();
         loop {
             let mut connections = Owners::query_all(self, map).await.connections(map, volume);
             connections.hosts.retain(|connected| is_meant(&connected.host));
-            if connections.hosts.is_empty() || Instant::now() > deadline {
+            if connections.hosts.is_empty() || started.elapsed() > DISCONNECT_WAIT {
                 return connections;
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(poll_interval(started.elapsed())).await;
         }
     }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use weft_adapter::ManagementOptions;
 use weft_client::adapter_protocol::{AttachmentStatus, Protocol, Request, Status};
-use weft_client::{AdapterHandle, AdapterSocket};
+use weft_client::{AdapterHandle, AdapterSocket, poll_interval};
 
 use super::attach::{AttachArgs, AttachmentArgs, print_warnings, qemu_text, socket_access};
 use super::exit::Exit;
@@ -249,7 +249,7 @@ async fn upgrade(socket: &Path) -> Result<Status> {
             Some(reason) => reason,
             None if began.elapsed() > TIMEOUT => "the new program has not asked for them".to_owned(),
             None => {
-                tokio::time::sleep(Duration::from_millis(20)).await;
+                tokio::time::sleep(poll_interval(began.elapsed())).await;
                 continue;
             }
         };

@@ -2,11 +2,11 @@
 
 use std::io::{ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use tokio::net::TcpStream;
-use weft_client::{Client, CredentialStore, InitSpec, Membership};
+use weft_client::{Client, CredentialStore, InitSpec, Membership, poll_interval};
 use weft_message::{Message, message};
 use weft_proto::id::NodeId;
 use weft_security::{Identity, JoinToken, files};
@@ -18,7 +18,6 @@ use super::{Failure, Result, Session};
 
 /// How long `init` and `join` wait for an agent that has just been started to listen. Guessed.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Serialize)]
 struct Created {
@@ -156,9 +155,10 @@ impl Session {
 /// Waits while `agent` refuses connections, for [`START_TIMEOUT`] at most. The request that follows reports any failure.
 async fn wait_until_listening(agent: &str) {
     let is_refused = |error: std::io::Error| error.kind() == ErrorKind::ConnectionRefused;
+    let started = Instant::now();
     let listens = async {
         while TcpStream::connect(agent).await.is_err_and(is_refused) {
-            tokio::time::sleep(START_POLL_INTERVAL).await;
+            tokio::time::sleep(poll_interval(started.elapsed())).await;
         }
     };
     let _ = tokio::time::timeout(START_TIMEOUT, listens).await;

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use clap::Subcommand;
 use serde_json::json;
 use weft_client::parse::duration;
-use weft_client::{CredentialStore, FIRST_ADMINISTRATOR, SecurityChange, SecurityStatus, format_duration};
+use weft_client::{
+    CredentialStore, FIRST_ADMINISTRATOR, SecurityChange, SecurityStatus, format_duration, poll_interval,
+};
 use weft_state::security::Phase;
 
 use super::credential::{expiry, remember_addresses, store, stored_text};
@@ -51,8 +53,6 @@ pub(crate) enum SecurityCommand {
     /// Print the authority's certificate, for programs such as Prometheus.
     Authority,
 }
-
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Session {
     pub(super) async fn security(&self, command: SecurityCommand) -> Result<()> {
@@ -107,7 +107,7 @@ impl Session {
         while client.map_without_volumes().await?.security.phase < Phase::Required
             && started.elapsed() < timeout
         {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(poll_interval(started.elapsed())).await;
         }
         let status = client.security_status().await?;
         remember_addresses(&CredentialStore::in_directory(&directory), &client).await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::Instant;
-use weft_client::{format_bytes, format_duration};
+use weft_client::{format_bytes, format_duration, poll_interval};
 use weft_common::signals::Signals;
 use weft_message::Reason;
 
@@ -27,9 +27,6 @@ pub(crate) struct WaitArgs {
     pub(crate) timeout: Option<Duration>,
 }
 
-/// The interval between two polls is an eighth of the time so far, within these. So short work ends a wait at once.
-const POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
-const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// Interval between two lines of progress where there is no terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(2);
 /// The rate is the average over this time. Guessed: several reports of each agent.
@@ -134,8 +131,7 @@ impl Wait {
             () = tokio::time::sleep(left.unwrap_or(Duration::MAX)) => return Err(self.timed_out()),
             result = attempt => result,
         };
-        self.next_poll =
-            Instant::now() + (self.started.elapsed() / 8).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
+        self.next_poll = Instant::now() + poll_interval(self.started.elapsed());
         Ok(result?)
     }
 

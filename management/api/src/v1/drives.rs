@@ -4,13 +4,14 @@ use std::path::PathBuf;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
+use tokio::time::Instant;
 use weft_client::WorkKind;
-use weft_client::{DriveInfo, DriveSource, DriveSpec, Target};
+use weft_client::{DriveInfo, DriveSource, DriveSpec, Target, poll_interval};
 use weft_proto::media::IndirectionUnit;
 use weft_transfer::Observer as _;
 
+use super::Consent;
 use super::secrets::chap_secrets;
-use super::{Consent, POLL_INTERVAL};
 use crate::Failure;
 use crate::failure::Result;
 use crate::operation::{Call, Created, Json, Nothing, Operation};
@@ -180,13 +181,14 @@ async fn erase(call: Call, given: Erase) -> Result<Task> {
         ("erase", &call["drive"]),
         &given,
         async move |client, progress| {
+            let started = Instant::now();
             loop {
                 let erasure = client.erase_drive(&drive).await?;
                 if erasure.erased {
                     return Ok(erasure);
                 }
                 progress.progress(erasure.erased_bytes, Some(erasure.total_bytes));
-                tokio::time::sleep(POLL_INTERVAL).await;
+                tokio::time::sleep(poll_interval(started.elapsed())).await;
             }
         },
     )

@@ -2,14 +2,16 @@
 
 use schemars::JsonSchema;
 use serde::Deserialize;
+use tokio::time::Instant;
 use weft_client::WorkKind;
 use weft_client::values::Qos;
 use weft_client::{
     Client, PendingSalvage, Reference, SalvageReport, VolumeChange, VolumeInfo, VolumeOptions, VolumeSpec,
+    poll_interval,
 };
 use weft_message::{Message, message};
 
-use super::{Consent, Force, POLL_INTERVAL};
+use super::{Consent, Force};
 use crate::Failure;
 use crate::failure::Result;
 use crate::operation::{Call, Created, Json, Nothing, Operation, Warned};
@@ -512,11 +514,12 @@ async fn salvage(call: Call, given: Salvage) -> Result<Task> {
 }
 
 async fn salvage_report(client: &Client, pending: &PendingSalvage) -> Result<SalvageReport> {
+    let started = Instant::now();
     loop {
         match client.salvage_result(pending).await {
             Ok(Some(report)) => return Ok(report),
             Err(error) if error.kind() != weft_client::ErrorKind::Unreachable => return Err(error.into()),
-            _ => tokio::time::sleep(POLL_INTERVAL).await,
+            _ => tokio::time::sleep(poll_interval(started.elapsed())).await,
         }
     }
 }

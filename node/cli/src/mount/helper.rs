@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::Subcommand;
+use weft_client::poll_interval;
 use weft_host::links::{self, Link};
 use weft_host::{Host, Method, Repairer, Target, filesystem};
 
@@ -20,7 +21,7 @@ use super::map::{self, SavedMapping};
 use super::persistent::{self, Saved};
 use super::{ConnectionArgs, connect, grow, mount_if_needed, unmount_if_mounted, warn_of_missing_paths};
 
-/// Time between two attempts to connect or to disconnect.
+/// Time between two attempts to connect, and between two checks whether a volume's paths still need repairs.
 const RETRY: Duration = Duration::from_secs(2);
 
 /// How long a stop waits for the users of a file system, or for systemd's own unmount of it. systemd waits for 90 s.
@@ -114,13 +115,13 @@ fn connect_at_boot(
 }
 
 fn retry_stop(stop: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
-    let deadline = Instant::now() + STOP_TIMEOUT;
+    let started = Instant::now();
     loop {
         let stopped = stop();
-        if stopped.is_ok() || Instant::now() > deadline {
+        if stopped.is_ok() || started.elapsed() > STOP_TIMEOUT {
             return stopped;
         }
-        std::thread::sleep(RETRY);
+        std::thread::sleep(poll_interval(started.elapsed()));
     }
 }
 

@@ -7,7 +7,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use weft_client::{ErrorKind, HostAttachment, HostSpec, Reference};
+use weft_client::{ErrorKind, HostAttachment, HostSpec, Reference, poll_interval};
 use weft_common::state_file;
 use weft_host::links::Link;
 use weft_host::{Host, Target, page_cache, users};
@@ -26,7 +26,6 @@ use crate::{Result, Session};
 
 /// How long an unmap waits for a device to be closed. udev reads a device for a moment after each writer has closed the device.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
-const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Guessed.
 const QUEUES_DEFAULT: u16 = 4;
@@ -168,14 +167,14 @@ fn subsystem_named<'a>(map: &'a ClusterMap, name: &str) -> weft_client::Result<S
 }
 
 fn check_closed(link: &Link, device: &Path) -> anyhow::Result<()> {
-    let deadline = Instant::now() + CLOSE_TIMEOUT;
+    let started = Instant::now();
     while let Some(user) = users::find(device) {
         ensure!(
-            Instant::now() < deadline,
+            started.elapsed() < CLOSE_TIMEOUT,
             "{} is in use by {user}; close the device first",
             link.key()
         );
-        std::thread::sleep(CLOSE_POLL_INTERVAL);
+        std::thread::sleep(poll_interval(started.elapsed()));
     }
     Ok(())
 }
