@@ -573,6 +573,11 @@ impl Session {
             return Err(anyhow!("{name} {advice}").into());
         }
         host.check_no_other_user(link.key(), &found.subnqn)?;
-        Ok(self.detach_own(&found.subnqn, &plain_nqn(None)?, None).await?)
+        self.detach_own(&found.subnqn, &plain_nqn(None)?, None).await?;
+        // An earlier attempt may have ended before the volume's owner confirmed its detach.
+        Ok(self
+            .client
+            .wait_for_withdrawals(&map, |volume| volume.subnqn == found.subnqn)
+            .await?)
     }
 }

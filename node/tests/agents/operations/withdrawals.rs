@@ -1,5 +1,6 @@
 //! A host that has lost its access or its secret, while the volume's owner or a forwarder is paused.
 
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -8,10 +9,12 @@ use weft_block::{BlockError, Device};
 use weft_initiator::{Controller, Keyring};
 use weft_node::local_cluster::Agents;
 use weft_proto::nqn::Nqn;
+use weft_state::Command;
 
 use super::{expect, json};
 use crate::common::{
-    HOSTNQN, attach, cluster, expect_chunk, folder, on_host, path_options, volume_with, write_chunk,
+    HOSTNQN, attach, cluster, expect_chunk, folder, on_host, path_options, run, stored_volume, volume_with,
+    write_chunk,
 };
 
 /// Returns a volume of n4, which has no vote, so that a pause of the owner stops no command.
@@ -75,6 +78,44 @@ fn a_detach_and_the_next_attach_wait_for_a_paused_owner() {
         }
         expect_chunk(&new, 0, 1).await;
     });
+}
+
+/// Runs `command` after a detach that the owner cannot confirm, as an interrupted first attempt leaves it. Only the failover
+/// ends the command's wait.
+fn expect_wait_for_earlier_detach(directory: &Path, command: &str) {
+    let agents = cluster(directory, 4, 96);
+    // The command's questions to the paused owner time out after about 3 s, and must not outlast the failover.
+    run(&agents, "cluster set --stall-timeout 7s");
+    volume_with(&agents, "v", "16MiB", "2+1");
+    run(&agents, "volume move v --to n4");
+    let detach = Command::DisallowHost {
+        volume: stored_volume(&agents, "v").id,
+        host: HOSTNQN.parse().unwrap(),
+    };
+    agents.pause(3).unwrap();
+    on_host(async { agents.metadata_client().propose(detach).await.unwrap() });
+    run(
+        &agents,
+        &format!(
+            "{command} --attach fuse --state-dir {}/state",
+            directory.display()
+        ),
+    );
+    assert_eq!(stored_volume(&agents, "v").withdrawal, None);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_repeated_unmount_waits_for_the_detach() {
+    let directory = folder();
+    let command = format!("volume unmount v {}/mnt", directory.path().display());
+    expect_wait_for_earlier_detach(directory.path(), &command);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_repeated_unmap_waits_for_the_detach() {
+    expect_wait_for_earlier_detach(folder().path(), "volume unmap v");
 }
 
 #[test]
