@@ -158,6 +158,32 @@ fn each_boot_mounts_under_another_name_so_that_a_clone_fences_its_original() {
 
 #[test]
 #[ignore = "needs root, FUSE and loop devices"]
+fn a_new_mount_uses_the_name_and_the_secret_that_an_administrator_has_given_its_machine() {
+    let folder = folder();
+    let agents = common::secure_cluster(folder.path(), 1, 128);
+    run(&agents, "volume create v --size 16MiB --ec 1+0 --no-redundancy");
+    let top = folder.path().display();
+    let line = |verb: &str| format!("volume {verb} v {top}/mnt --attach fuse --state-dir {top}/state");
+    let keyed = run(&agents, &line("mount --mkfs ext4"))["host"].take();
+    let keyed: weft_proto::nqn::Nqn = keyed.as_str().unwrap().parse().unwrap();
+    run(&agents, &line("unmount"));
+    let plain = keyed.plain();
+    assert_ne!(plain, keyed);
+
+    // The map of the volume lacks this host, because the host is not attached.
+    let given = run(&agents, &format!("host secret generate {plain}"));
+    let mounted = run(&agents, &line("mount"));
+    let required = run(
+        &agents,
+        &format!("host secret show {}", mounted["host"].as_str().unwrap()),
+    );
+    run(&agents, &line("unmount"));
+    assert_eq!(mounted["host"], plain.as_str());
+    assert_eq!(required["secrets"], given["secrets"]);
+}
+
+#[test]
+#[ignore = "needs root, FUSE and loop devices"]
 fn a_detached_mount_gets_no_access_again_and_leaves_its_clone_attached() {
     let folder = folder();
     let agents = common::cluster(folder.path(), 3, 128);
