@@ -20,7 +20,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use weft_block::batch::recent;
 use weft_block::gather::{Gaps, read_plainly};
-use weft_block::{BlockDevice, BlockError, DeviceInfo, Durability, Extended, Io, Response};
+use weft_block::{BlockDevice, BlockError, DeviceInfo, Durability, Extended, Io, Response, priority};
 use weft_buffer::{Bytes, BytesMut, List};
 use weft_proto::nvme::command::{DSM_RANGES_MAX, DsmRange, submit};
 use weft_proto::nvme::gather;
@@ -127,6 +127,8 @@ impl Namespace {
         } else {
             0
         };
+        let yields = priority::is_background() && matches!(op, Op::Read | Op::Write);
+        let sqe = if yields { sqe.with_idle_latency() } else { sqe };
         let command = Command {
             begin_by: self.begin_by.get().filter(|_| effect == Effect::Writes),
             is_urgent: true,

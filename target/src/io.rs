@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use weft_block::batch::recent;
+use weft_block::priority::Background;
 use weft_block::{BlockError, DeviceInfo, Durability, Io};
 use weft_buffer::{Bytes, BytesMut, List};
 use weft_proto::nvme::command::{BlockRange, DsmRange, NvmCommand};
@@ -115,6 +116,7 @@ pub(crate) fn start(mut request: IoRequest, tally: Option<&mut Tally>) -> Execut
     let op = op_of(&command);
     // The list of a Gather Read is no payload.
     let received = if op == Op::Read { 0 } else { total(&request.data) };
+    let background = request.sqe.has_idle_latency().then(Background::begin);
     let submitted = match command {
         Ok(NvmCommand::GatherRead { extents, gaps }) => start_gather_read(&request, extents, gaps),
         Ok(NvmCommand::Read { range }) => start_read(&request, range),
@@ -132,6 +134,7 @@ pub(crate) fn start(mut request: IoRequest, tally: Option<&mut Tally>) -> Execut
         }
         Err(status) => Err(status),
     };
+    drop(background);
     // From the device to the completion in as few steps as can be: each is a copy of what was stored a moment ago.
     let completion = match submitted {
         Ok(DeviceIo::Read(io)) => match io.take_ready() {

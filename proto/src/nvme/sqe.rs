@@ -67,6 +67,10 @@ impl Sqe {
     /// PSDT 01b: the data pointer is an SGL, as fabrics require of every command.
     const PSDT_SGL: u8 = 0b01 << 6;
 
+    /// Access Latency in dword 13 of a Read or Write, and its value 01b: "Idle. Longer latency acceptable."
+    const ACCESS_LATENCY: u32 = 0b11 << 4;
+    const ACCESS_LATENCY_IDLE: u32 = 0b01 << 4;
+
     /// An entry with an opcode, a namespace and no data. CID 0: the queue pair that submits it sets its own.
     #[must_use]
     pub fn new(opcode: u8, nsid: u32) -> Self {
@@ -83,6 +87,20 @@ impl Sqe {
     pub fn with_data(mut self, sgl: SglDescriptor) -> Self {
         self.sgl1 = sgl;
         self
+    }
+
+    /// The same Read, Gather Read or Write with the hint that a longer latency is acceptable.
+    #[must_use]
+    pub fn with_idle_latency(mut self) -> Self {
+        self.cdw13 = U32::new(self.cdw13.get() | Self::ACCESS_LATENCY_IDLE);
+        self
+    }
+
+    /// Whether a Read, Gather Read or Write has that hint.
+    #[inline]
+    #[must_use]
+    pub fn has_idle_latency(&self) -> bool {
+        self.cdw13.get() & Self::ACCESS_LATENCY == Self::ACCESS_LATENCY_IDLE
     }
 
     /// The same entry as a part of a fused pair.

@@ -300,6 +300,16 @@ impl Drive {
             None => raw,
         }
     }
+
+    /// Like [`Self::device`], for the commands of volumes: those of background work yield to the others. A zoned drive's do
+    /// not, because its writes must keep their order.
+    #[must_use]
+    pub fn yielding_device(&self) -> Device {
+        match self.0.shared.zoned.get() {
+            Some(_) => self.device(),
+            None => crate::priority::Yielding::device(self.device()),
+        }
+    }
 }
 
 impl Inner {

@@ -60,6 +60,7 @@ pub mod label;
 pub mod memory;
 pub mod metrics;
 pub mod polling;
+pub mod priority;
 pub mod reply;
 pub mod stream;
 #[cfg(feature = "testing")]

@@ -437,7 +437,7 @@ impl LocalDrives {
             discard_table(&file)?;
         }
         let namespace =
-            ReservedNamespace::open(local.device(), uuid.0, Some(file)).map_err(|error| match error {
+            ReservedNamespace::open(local.drive.yielding_device(), uuid.0, Some(file)).map_err(|error| match error {
                 ReservationFileError::Damaged { .. } => {
                     anyhow!("{error}; stop the agent, move that file away, and start it again")
                 }

@@ -32,7 +32,7 @@ impl Shard {
         reservations: Arc<SharedReservations>,
         confirmation: Arc<Confirmation>,
     ) -> ReservedNamespace {
-        let namespace = ReservedNamespace::join(drive.join().device(), reservations);
+        let namespace = ReservedNamespace::join(drive.join().yielding_device(), reservations);
         tokio::task::spawn_local(namespace.finish_dropped());
         let transport = LocalTransport {
             namespace: namespace.clone(),
