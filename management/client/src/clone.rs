@@ -81,7 +81,7 @@ impl Client {
     }
 
     /// Has a clone copy what it reads from its base, in the background. Any other volume is independent already. A
-    /// flattening that the cluster has started goes on outside the healing budget.
+    /// flattening that the cluster has started goes on without the rates of healing.
     ///
     /// # Errors
     /// `Refused` if the pool has no room for the copies.

@@ -14,11 +14,11 @@ use futures_util::future::LocalBoxFuture;
 use weft_buffer::Bytes;
 use weft_proto::dedup::STORE_DATA_BLOCKS;
 use weft_proto::id::{Epoch, Sequence, SnapshotId, VolumeId};
-use weft_proto::units::{BLOCK_BYTES, Lba};
+use weft_proto::units::Lba;
 
 use crate::error::VolumeError;
 use crate::map::FormatError;
-use crate::seams::{Base, Pace};
+use crate::seams::Base;
 use list::Reader;
 
 pub use pass::{Outcome, Pass};
@@ -129,20 +129,10 @@ pub trait Blocks {
 
 /// The limits of a background task.
 pub struct Duty<'a> {
-    /// Decides when each step of the task may start.
-    pub pace: &'a dyn Pace,
     /// The task stops early once this returns `false`.
     pub is_wanted: &'a dyn Fn() -> bool,
     /// The memory that the task may use for its lists.
     pub memory_bytes: usize,
-}
-
-/// Runs `work` as one step of `pace`, and charges the step with `blocks` blocks.
-pub async fn paced<T>(pace: &dyn Pace, blocks: usize, work: impl Future<Output = T>) -> T {
-    let started = pace.start_step().await;
-    let output = work.await;
-    pace.end_step(started, (blocks * BLOCK_BYTES) as u64);
-    output
 }
 
 /// The matches that a snapshot of the store proposes for one volume.

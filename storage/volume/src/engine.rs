@@ -10,7 +10,8 @@
 //! The engine runs on one thread, as tasks on [`crate::seams::Env::spawn`]. The tasks share a `Core`, which has the volume's
 //! identity, state, bands and map, and one state struct for each component: `write`, `read`, `checkpoint`, `compaction`,
 //! `recovery`, `rebuild`, `scrub`, `snapshots`, `base` and `sharing`, and the smaller `health`, `lease`, `space` and `tiers`.
-//! `background` makes their work yield to hosts. The fields of each struct are private to its module. Other components use what that module's root exports.
+//! `background` makes their work yield to hosts. The fields of each struct are private to its module. Other
+//! components use what that module's root exports.
 //!
 //! The engine does not fence other owners, monitor drives or assign volumes. `incarnation` does that, and opens an
 //! engine under an [`EpochGrant`] once the previous owner is fenced. `docs/design/engine.md` has the reasons.

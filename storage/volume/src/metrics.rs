@@ -63,6 +63,11 @@ weft_proto::metrics! {
          an error or wrong bytes. The misses of sequential reads do not count.";
     WRITE_DELAY = "weft_volume_write_delay_seconds", Histogram, "seconds", [],
         "Times for which host writes were held back, so that compaction or destaging keeps up in a pool that is low on space.";
+    BACKGROUND_COMMANDS = "weft_background_commands_total", Counter, "commands", ["class", "priority"],
+        "Drive commands and stripes of background work, by class (healing, transfer, destaging, compaction, dedup or scrub) and by \
+         priority: yielding, or urgent if data has no failure to spare, space is short, or the volume is moving.";
+    BACKGROUND_WAIT = "weft_background_wait_seconds", Histogram, "seconds", ["class"],
+        "Times for which the commands of background work waited beside hosts.";
     CAPACITY_EXCEEDED = "weft_volume_capacity_exceeded_blocks_total", Counter, "blocks", [],
         "Blocks of host writes that were rejected with Capacity Exceeded, because the pool was full and \
          compaction could not free space.";
@@ -124,6 +129,23 @@ impl Latencies {
 
     pub(crate) fn sum(&self) -> Duration {
         Duration::from_micros((self.nanos.get() / 1000) as u64)
+    }
+}
+
+/// What a scheduler counts of one class of work.
+pub(crate) struct BackgroundCounters {
+    /// Those that yield, and those that are urgent.
+    pub(crate) commands: [Counter; 2],
+    pub(crate) waits: Histogram,
+}
+
+impl BackgroundCounters {
+    pub(crate) fn new(class: &'static str) -> Self {
+        let commands = |priority| counter!(BACKGROUND_COMMANDS, "class" => class, "priority" => priority);
+        Self {
+            commands: ["yielding", "urgent"].map(commands),
+            waits: histogram!(BACKGROUND_WAIT, "class" => class),
+        }
     }
 }
 

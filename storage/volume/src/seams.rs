@@ -17,9 +17,10 @@ use weft_proto::media::Media;
 use weft_proto::units::{Lba, LbaRange};
 
 use crate::map::Changes;
+use crate::scheduler::Scheduler;
 
 /// Nanoseconds on a monotonic clock with an arbitrary origin, the same for everything in one process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(pub u64);
 
 impl Timestamp {
@@ -30,6 +31,12 @@ impl Timestamp {
             self.0
                 .saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)),
         )
+    }
+
+    /// Returns the time `duration` earlier, or the origin.
+    #[must_use]
+    pub fn before(self, duration: Duration) -> Self {
+        Self(self.0.saturating_sub(Self(0).after(duration).0))
     }
 
     /// Returns the time from `earlier` to `self`, or zero if `earlier` is later.
@@ -66,10 +73,8 @@ pub trait Env {
     fn hand_over(&self, job: Job) {
         job.run();
     }
-    /// Returns the state that the engines of this thread share. By default, each engine is alone.
-    fn neighbours(&self) -> Rc<crate::neighbours::Neighbours> {
-        Rc::default()
-    }
+    /// Returns the scheduler of this thread's background work, the same one at each call.
+    fn scheduler(&self) -> Rc<Scheduler>;
     /// Runs a task on this thread until it ends.
     fn spawn(&self, task: LocalBoxFuture<'static, ()>);
     /// Returns a random number. Tests seed the generator.
@@ -248,14 +253,6 @@ pub trait Base {
 
 /// Longest read of a [`Base`], in blocks.
 pub const BASE_READ_BLOCKS: u64 = 128;
-
-/// Limits the load of a rebuild. A step is the copy of one shard, or the scan of some rows for headers.
-pub trait Pace {
-    /// Completes when another step may start, and returns that time.
-    fn start_step(&self) -> LocalBoxFuture<'_, Timestamp>;
-    /// Ends the step that began at `started` and has written `bytes`. Called once for each step.
-    fn end_step(&self, started: Timestamp, bytes: u64);
-}
 
 /// Why a request to the metadata service failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

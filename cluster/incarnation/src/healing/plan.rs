@@ -55,8 +55,6 @@ pub(super) struct Task {
     pub(super) action: Action,
     /// The bytes that the task accounts for in [`HealingProgress`].
     pub(super) bytes: u64,
-    /// An estimate of the bytes that the task writes.
-    pub(super) written_bytes: u64,
 }
 
 /// The outcome of earlier tasks on a band.
@@ -434,10 +432,6 @@ impl Planner<'_> {
             band: band.id,
             action,
             bytes,
-            written_bytes: match action {
-                Action::Replace(_) => chunk_bytes,
-                Action::Relocate => usage.live_bytes(),
-            },
         }
     }
 }

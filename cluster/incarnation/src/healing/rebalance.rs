@@ -3,12 +3,14 @@
 //! A chunk moves only from a drive above the mean to one below it, and only if that leaves the source at least as full as
 //! the target. So no chunk moves twice, and rebalancing ends.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use weft_proto::id::IncarnationId;
 use weft_state::ClusterMap;
 use weft_state::healing::{DriveFill, Fills, emptiest_target};
 use weft_state::map::{DriveCondition, Pool};
+use weft_state::working_set::mix;
 use weft_volume::seams::Timestamp;
 use weft_volume::usage::BandUsage;
 
@@ -138,7 +140,6 @@ impl Balance {
             band: band.id,
             action: Action::Replace(column),
             bytes: band.chunk_size.bytes(),
-            written_bytes: band.chunk_size.bytes(),
         })
     }
 }
@@ -151,7 +152,7 @@ pub(super) struct Trigger {
 }
 
 impl Trigger {
-    /// Whether to move chunks now. After a change of drives or owners an operator may be waiting, so there is no delay.
+    /// Whether to move chunks now. After a lasting change of the drives an operator may be waiting, so there is no delay.
     pub(super) fn update(&mut self, now: Timestamp, balance: &Balance, follows_change: bool) -> bool {
         if balance.is_paused {
             return false;
@@ -167,5 +168,31 @@ impl Trigger {
     /// Notes that this node has found no move that helps.
     pub(super) fn finish(&mut self) {
         *self = Self::default();
+    }
+}
+
+/// Tells a lasting change of the cluster's drives from a restart, after which new bands get their time to even the pool out.
+#[derive(Default)]
+pub(super) struct DriveChanges {
+    /// Hashes of the drives that are not leaving, and of those of them that are in service.
+    seen: Cell<Option<(u64, u64)>>,
+    was_last_lasting: Cell<bool>,
+}
+
+impl DriveChanges {
+    pub(super) fn follow(&self, map: &ClusterMap) {
+        let drives = map.drives.values().filter(|drive| !drive.is_leaving());
+        let lasting = drives.fold(0, |hash, drive| {
+            mix(mix(hash, drive.id.0.into()), drive.end_mib.into())
+        });
+        let now = (lasting, map.staying_drives_hash());
+        if let Some(before) = self.seen.replace(Some(now)).filter(|before| *before != now) {
+            self.was_last_lasting.set(before.0 != lasting);
+        }
+    }
+
+    /// Whether the last change that this incarnation has seen added, grew or gave up a drive.
+    pub(super) fn was_last_lasting(&self) -> bool {
+        self.was_last_lasting.get()
     }
 }

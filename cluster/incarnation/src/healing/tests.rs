@@ -1,6 +1,5 @@
 //! Tests of the planner and the rebalancer. The simulator runs them with engines and faults.
 
-mod budget;
 mod separation;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -377,4 +376,19 @@ fn rebalancing_starts_at_once_for_a_new_drive_and_otherwise_when_a_difference_la
     for seconds in [0, 3600] {
         assert!(!trigger.update(Timestamp(0).after(Duration::from_secs(seconds)), &paused, true));
     }
+}
+
+#[test]
+fn a_restart_is_no_lasting_change_of_the_drives() {
+    let (mut map, changes) = (map(5), super::rebalance::DriveChanges::default());
+    let mut after = |state| {
+        set_state(&mut map, 1, state);
+        changes.follow(&map);
+        changes.was_last_lasting()
+    };
+    let [online, offline, failed] = [DriveState::Online, DriveState::Offline, DriveState::Failed];
+    assert_eq!(
+        [online, offline, online, failed, failed].map(&mut after),
+        [false, false, false, true, true]
+    );
 }

@@ -20,16 +20,16 @@ use weft_buffer::Bytes;
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{SnapshotId, VolumeId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
-use weft_state::ClusterMap;
 use weft_state::map::{Owner, Volume};
 use weft_state::services::{self, ServiceCommand, Snapshot, SnapshotState, WrappedKey};
+use weft_state::{ClusterMap, Feature};
 use weft_volume::dedup::Blocks;
 use weft_volume::engine::{Engine, Opening};
 use weft_volume::map::Changes;
-use weft_volume::seams::{Base, Cipher, Pace};
+use weft_volume::scheduler::Class;
+use weft_volume::seams::{Base, Cipher};
 
 use super::{Ownership, describe};
-use crate::healing::budget::Unslotted;
 use crate::published::Subscriber;
 
 /// Longest time for which a volume's writes are held while the other volumes of a snapshot group are cut.
@@ -188,6 +188,9 @@ impl Served {
         let mut handled: BTreeSet<SnapshotId> = BTreeSet::new();
         while let Some(map) = self.next_map(&mut maps).await {
             let Some(found) = self.found(&map) else { continue };
+            if map.supports(Feature::SnapshotChanges) {
+                self.engine.share_root_tables();
+            }
             let (services, known) = (&found.services, self.engine.snapshots());
             let mut deleted = known
                 .keys()
@@ -328,14 +331,17 @@ impl Served {
                 .is_flattening
                 .then_some(services.flattening.closes_gap)
         };
-        let budget = Unslotted(Rc::clone(self.ownership.healer().budget()));
         let mut logged = None;
         while self.engine.is_serving()
             && let Some(closes_gap) = request()
         {
             let is_wanted = || request() == Some(closes_gap);
-            let pace = closes_gap.then_some(&budget as &dyn Pace);
-            match self.engine.flatten_while(&is_wanted, pace).await {
+            let class = if closes_gap {
+                Class::Healing
+            } else {
+                Class::Transfer
+            };
+            match self.engine.flatten_while(&is_wanted, class).await {
                 Ok(true) => return true,
                 Ok(false) => continue,
                 Err(error) if logged.as_ref() != Some(&error) && self.engine.is_serving() => {

@@ -90,7 +90,7 @@ pub struct Flattening {
     /// The value of `follows_move` before the move that can still be cancelled.
     #[serde(skip_serializing_if = "is_default")]
     pub followed_earlier_move: bool,
-    /// The leader has started the flattening. The flattening runs within the healing budget, and stops if the gap
+    /// The leader has started the flattening. The flattening runs at the rates of healing, and stops if the gap
     /// disappears.
     #[serde(skip_serializing_if = "is_default")]
     pub closes_gap: bool,

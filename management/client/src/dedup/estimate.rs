@@ -71,7 +71,7 @@ impl Distinct {
 }
 
 impl Client {
-    /// Has the owners of a pool's volumes hash all their blocks, under the healing budget, and counts the equal ones.
+    /// Has the owners of a pool's volumes hash all their blocks, as background work, and counts the equal ones.
     /// `progress` is told the bytes that have been read, and their total if that is known.
     ///
     /// # Errors

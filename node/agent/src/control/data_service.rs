@@ -34,6 +34,7 @@ use weft_state::security::Role;
 use weft_volume::dedup::{self, Blocks, Place, Version};
 use weft_volume::engine::{Engine, TRANSFER_BYTES_MAX};
 use weft_volume::error::VolumeError;
+use weft_volume::scheduler::Class;
 
 use crate::cluster_keys::ClusterKeys;
 use crate::data::{DataThreadState, Shard};
@@ -350,7 +351,7 @@ impl Data for DataService {
                     );
                     return Err(Status::failed_precondition(message));
                 }
-                None => Rc::new(engine),
+                None => Rc::new(engine.clone()),
                 Some(id) => {
                     let found = volume.services.snapshots.get(&id);
                     let found = found
@@ -364,7 +365,9 @@ impl Data for DataService {
                 request.snapshot != 0,
             );
             Ok(async move {
-                let contents = device.read(range).await.map_err(of_block_error)?;
+                let read = async { device.read(range).await };
+                let read = engine.in_background(Class::Transfer, range.count as usize, read);
+                let contents = read.await.map_err(of_block_error)?;
                 Ok(ReadReply::of(request.offset, &contents, request.accepts_zeroes))
             })
         };

@@ -10,7 +10,7 @@ use rand::{RngCore as _, SeedableRng as _};
 use tokio::time::Instant;
 use weft_block::jobs::{self, Job, Kind};
 use weft_buffer::PooledFuture;
-use weft_volume::neighbours::Neighbours;
+use weft_volume::scheduler::Scheduler;
 use weft_volume::seams::{Env, Timestamp};
 
 use super::time_slice::TimeSlice;
@@ -22,7 +22,7 @@ pub struct TokioEnv {
     timers: TimerTable,
     slice: Rc<TimeSlice>,
     random: RefCell<SmallRng>,
-    neighbours: Rc<Neighbours>,
+    scheduler: Rc<Scheduler>,
 }
 
 impl Default for TokioEnv {
@@ -44,7 +44,7 @@ impl TokioEnv {
             timers: TimerTable::default(),
             slice: Rc::new(TimeSlice::new()),
             random: RefCell::new(SmallRng::from_os_rng()),
-            neighbours: Rc::default(),
+            scheduler: Rc::default(),
         }
     }
 }
@@ -79,8 +79,8 @@ impl Env for TokioEnv {
         jobs::hand_over(Kind::Data, job);
     }
 
-    fn neighbours(&self) -> Rc<Neighbours> {
-        Rc::clone(&self.neighbours)
+    fn scheduler(&self) -> Rc<Scheduler> {
+        Rc::clone(&self.scheduler)
     }
 
     fn spawn(&self, task: LocalBoxFuture<'static, ()>) {

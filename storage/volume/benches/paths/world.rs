@@ -19,6 +19,7 @@ use weft_proto::units::MIB;
 use weft_volume::engine::Engine;
 use weft_volume::format::header::HeaderKey;
 use weft_volume::memory_directory::{ChunkAllocator, MemoryDirectory};
+use weft_volume::scheduler::Scheduler;
 use weft_volume::seams::{Directory, Drives, Env, Lease, Seams, Timestamp};
 use weft_volume::settings::{GarbageMax, Settings, VolumeIdentity};
 
@@ -32,6 +33,7 @@ pub(crate) struct World {
     directory: Rc<MemoryDirectory<BumpAllocator>>,
     tasks: RefCell<FuturesUnordered<LocalBoxFuture<'static, ()>>>,
     spawned: RefCell<Vec<LocalBoxFuture<'static, ()>>>,
+    scheduler: Rc<Scheduler>,
 }
 
 impl World {
@@ -43,6 +45,7 @@ impl World {
             directory: Rc::new(MemoryDirectory::new(GEOMETRY, devices.collect(), allocator)),
             tasks: RefCell::default(),
             spawned: RefCell::default(),
+            scheduler: Rc::default(),
         })
     }
 
@@ -109,6 +112,10 @@ impl Env for World {
 
     fn spawn(&self, task: LocalBoxFuture<'static, ()>) {
         self.spawned.borrow_mut().push(task);
+    }
+
+    fn scheduler(&self) -> Rc<Scheduler> {
+        Rc::clone(&self.scheduler)
     }
 
     fn random_u64(&self) -> u64 {

@@ -26,6 +26,7 @@ use super::workspace::{DIRECTORY, GAPS, MATCHES, RUNS, Workspace};
 use super::{Blocks, Duty, Version};
 use crate::engine::Engine;
 use crate::error::VolumeError;
+use crate::scheduler::Class;
 
 /// Stands for the store among the volumes, and sorts before them.
 const STORE: u64 = 0;
@@ -89,7 +90,7 @@ impl Pass<'_> {
     /// [`VolumeError::Closed`] if it is no longer wanted or the store has stopped. [`VolumeError::PoolFull`] if the pool has
     /// no room even for the lists.
     pub fn run(&self) -> LocalBoxFuture<'_, Result<Outcome, VolumeError>> {
-        async move {
+        let pass = async move {
             let workspace = Workspace::new(self.store, self.duty);
             let scratch = [GAPS, RUNS];
             workspace.clear(&[DIRECTORY, MATCHES, GAPS, RUNS]).await?;
@@ -101,8 +102,8 @@ impl Pass<'_> {
             // Also after an error. A pass that is no longer wanted leaves that to the next one, or to the store's deletion.
             let trimmed = workspace.clear(&scratch).await;
             result.and_then(|outcome| trimmed.map(|()| outcome))
-        }
-        .boxed_local()
+        };
+        self.store.0.scheduler.run(Class::Dedup, pass).boxed_local()
     }
 
     async fn share<'a>(&self, workspace: &'a Workspace<'a>) -> Result<Outcome, VolumeError> {

@@ -9,10 +9,12 @@ use weft_buffer::Bytes;
 use weft_proto::dedup::STORE_DATA_BLOCKS;
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
+use super::Duty;
 use super::list::{Reader, Writer};
-use super::{Duty, paced};
 use crate::engine::Engine;
+use crate::engine::background;
 use crate::error::VolumeError;
+use crate::scheduler::Class;
 use crate::seams::Env;
 
 const fn region(first: u64, end: u64) -> Range<u64> {
@@ -68,8 +70,12 @@ impl<'a> Workspace<'a> {
             self.store.check_room_for_copy()?;
         }
         let blocks = data.iter().map(Bytes::len).sum::<usize>() / BLOCK_BYTES;
-        let write = async { self.store.write(Lba(start), data, Durability::Durable).await };
-        paced(self.duty.pace, blocks, write).await.map_err(of_write)?;
+        let write = async {
+            let _turn = background::turn(&self.store.0).await;
+            self.store.write(Lba(start), data, Durability::Durable).await
+        };
+        let written = self.store.in_background(Class::Dedup, blocks, write);
+        written.await.map_err(of_write)?;
         self.store.account_for_copy().await
     }
 

@@ -18,12 +18,12 @@ use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 use super::checkpoint::{self, Purpose};
 use super::shared::{Core, ZERO_BLOCK};
 use super::write::{BlockWork, Op, Target, Work};
-use super::{Engine, Opening, compaction, read, write};
-use crate::dedup::paced;
+use super::{Engine, Opening, background, compaction, read, write};
 use crate::error::VolumeError;
 use crate::format::checksum::block_crc;
 use crate::map::{Changes, Mapping};
-use crate::seams::{BASE_READ_BLOCKS, Base, Pace, Timestamp};
+use crate::scheduler::Class;
+use crate::seams::{BASE_READ_BLOCKS, Base, Timestamp};
 
 /// The epoch in the sequences of flattened blocks.
 pub(crate) const INHERITED: Epoch = Epoch(0);
@@ -183,17 +183,16 @@ impl Engine {
     /// # Errors
     /// The base does not respond or has lost a block, the pool is full, or the engine has stopped.
     pub fn flatten(&self) -> LocalBoxFuture<'_, Result<(), VolumeError>> {
-        self.flatten_while(&|| true, None)
+        self.flatten_while(&|| true, Class::Transfer)
             .map(|result| result.map(drop))
             .boxed_local()
     }
 
-    /// Does [`Self::flatten`] while `is_wanted` holds, and with a `pace` copies only as fast as that admits. Returns
-    /// whether it has finished.
+    /// Does [`Self::flatten`] while `is_wanted` holds, as work of `class`. Returns whether it has finished.
     pub fn flatten_while<'a>(
         &'a self,
         is_wanted: &'a dyn Fn() -> bool,
-        pace: Option<&'a dyn Pace>,
+        class: Class,
     ) -> LocalBoxFuture<'a, Result<bool, VolumeError>> {
         let core = &self.0;
         async move {
@@ -212,10 +211,7 @@ impl Engine {
                         }
                         self.check_room_for_copy()?;
                         let copy = copy_from_base(core, LbaRange { start, count });
-                        match pace {
-                            Some(pace) => paced(pace, count as usize, copy).await?,
-                            None => copy.await?,
-                        }
+                        self.in_background(class, count as usize, copy).await?;
                         self.account_for_copy().await?;
                         core.base.flattened_to.set(start.0 + count);
                         core.base.flatten_error.take();
@@ -256,6 +252,7 @@ async fn copy_from_base(core: &Rc<Core>, range: LbaRange) -> Result<(), VolumeEr
         blocks.extend(lbas.map(|lba| (Lba(lba), bytes.split_to(BLOCK_BYTES))));
     }
     blocks.retain(|(_, data)| data[..] != ZERO_BLOCK);
+    let _turn = background::turn(core).await;
     core.check_serving()?;
     let op = Op::new(blocks.len());
     for (lba, data) in blocks {

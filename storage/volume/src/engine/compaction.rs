@@ -34,8 +34,8 @@ pub(super) use copies::LiveBlock;
 pub(super) use destage::destage_loop;
 pub(super) use on_request::{empty_band, relocate_readable, salvage};
 #[cfg(test)]
-pub(super) use pacing::Pace;
-pub(super) use pacing::{charge, delays_hosts_until};
+pub(super) use pacing::Credit;
+pub(super) use pacing::{charge, delays_hosts_until, lacks_space, need};
 pub(super) use policy::compaction_loop;
 pub(super) use references::{enter_references, replace_references};
 pub(super) use relocation::{blocks_outside, mark_emptied, repair};

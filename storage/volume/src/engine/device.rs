@@ -29,7 +29,11 @@ impl Engine {
             return Err(BlockError::NotReady);
         }
         self.0.write.note_host_read();
-        Ok(Some(self.0.deps.env.recent()))
+        let arrived = self.0.deps.env.recent();
+        self.0
+            .scheduler
+            .note_arrival(arrived, range.count * BLOCK_BYTES as u64);
+        Ok(Some(arrived))
     }
 }
 

@@ -1,4 +1,6 @@
 //! Stores the page map's blocks as ordinary blocks of internal stripes.
+//!
+//! Reads of the map never count as background work, because a host may wait for the same block.
 
 use std::rc::{Rc, Weak};
 
@@ -52,9 +54,10 @@ impl PageStore for WeakCore {
             checkpoint::check_map(&core);
         }
         async move {
-            read::read_entry(&core, lba, location)
-                .await
-                .map_err(|error| error.to_block(lba))
+            let read = core
+                .scheduler
+                .run_as(None, read::read_entry(&core, lba, location));
+            read.await.map_err(|error| error.to_block(lba))
         }
         .boxed_local()
     }
@@ -63,7 +66,12 @@ impl PageStore for WeakCore {
         let Some(core) = self.0.upgrade() else {
             return std::future::ready(vec![None; blocks.len()]).boxed_local();
         };
-        async move { read::read_scattered(&core, &blocks).await }.boxed_local()
+        async move {
+            core.scheduler
+                .run_as(None, read::read_scattered(&core, &blocks))
+                .await
+        }
+        .boxed_local()
     }
 
     fn give_way(&self) -> PooledFuture<()> {

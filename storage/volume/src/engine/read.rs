@@ -87,7 +87,7 @@ fn count_read(core: &Core, range: LbaRange, arrived: Timestamp, now: Timestamp) 
     counters.user_read_bytes.add(range.count * BLOCK_BYTES as u64);
     let latency = now.since(arrived);
     counters.reads.record(latency);
-    core.neighbours.record_command(latency);
+    core.scheduler.note_completion(now, latency);
 }
 
 /// Refreshes the chunk addresses in the background, unless a refresh is in flight or ran recently.

@@ -35,7 +35,7 @@ use crate::band::BandState;
 use crate::engine::read;
 use crate::engine::shared::{Core, State};
 use crate::error::VolumeError;
-use crate::seams::{DirectoryError, Pace};
+use crate::seams::DirectoryError;
 
 use fill::fill_chunk;
 use late_writes::{AttemptWrites, LateWrites};
@@ -84,7 +84,6 @@ pub struct Rebuilt {
 struct Attempt {
     replacement: Replacement,
     writes: Rc<AttemptWrites>,
-    pace: Option<Rc<dyn Pace>>,
     done: Cell<Rebuilt>,
     /// Every write that was submitted has a known outcome.
     outcomes_known: Cell<bool>,
@@ -119,12 +118,7 @@ impl Drop for BandLock {
 }
 
 /// Runs one attempt of [`super::Engine::rebuild`].
-pub(crate) async fn rebuild_column(
-    core: &Rc<Core>,
-    id: BandId,
-    column: u8,
-    pace: Option<Rc<dyn Pace>>,
-) -> Result<Rebuilt, VolumeError> {
+pub(crate) async fn rebuild_column(core: &Rc<Core>, id: BandId, column: u8) -> Result<Rebuilt, VolumeError> {
     core.check_serving()?;
     let band = core.band(id).ok_or(VolumeError::UnknownBand { band: id })?;
     if !band.is_closed() {
@@ -143,7 +137,6 @@ pub(crate) async fn rebuild_column(
     let attempt = Attempt {
         replacement,
         writes,
-        pace,
         done: Cell::default(),
         outcomes_known: Cell::new(true),
         failed: RefCell::default(),

@@ -4,8 +4,7 @@
 //! verify ──► is the stripe in use? ──► rebuild the damaged columns ──► verify again ──► relocate the rest ──► checkpoint
 //! ```
 //!
-//! [`rows`] reads, [`verify`] checks shards, and [`findings`] decides what is damage. The caller chooses the band and
-//! the pace.
+//! [`rows`] reads, [`verify`] checks shards, and [`findings`] decides what is damage. The caller chooses the band.
 
 mod findings;
 mod rows;
@@ -20,11 +19,11 @@ use weft_proto::id::{BandId, DriveId, StripeNumber};
 
 use crate::band::BandState;
 use crate::engine::checkpoint::Purpose;
+use crate::engine::rebuild::rebuild_column;
 use crate::engine::shared::Core;
-use crate::engine::{Engine, checkpoint, compaction};
+use crate::engine::{background, checkpoint, compaction};
 use crate::entry::ColumnSet;
 use crate::error::VolumeError;
-use crate::seams::Pace;
 
 use findings::{Findings, Usage, inspect};
 
@@ -64,18 +63,14 @@ pub(crate) struct ScrubState {
 }
 
 /// Runs [`super::Engine::scrub_band`].
-pub(crate) async fn scrub_band(
-    core: &Rc<Core>,
-    id: BandId,
-    pace: Option<Rc<dyn Pace>>,
-) -> Result<Scrubbed, VolumeError> {
+pub(crate) async fn scrub_band(core: &Rc<Core>, id: BandId) -> Result<Scrubbed, VolumeError> {
     core.check_serving()?;
     let band = core.band(id).ok_or(VolumeError::UnknownBand { band: id })?;
     // Its lost columns are no damage to count against their drives, and the salvage is emptying it.
     if band.is_dead() {
         return Ok(Scrubbed::default());
     }
-    let findings = inspect(core, &band, pace.as_deref()).await?;
+    let findings = inspect(core, &band).await?;
     let mut scrubbed = Scrubbed {
         is_complete: findings.is_complete,
         verified_bytes: findings.valid_bytes,
@@ -89,7 +84,9 @@ pub(crate) async fn scrub_band(
         let reply = Rc::new(Oneshot::default());
         let sender = Rc::clone(&reply);
         // Spawned, because neither a checkpoint nor a rebuild should be cancelled when the caller stops waiting.
-        core.spawn_with(|core| async move { sender.complete(repair(&core, &band, findings, pace).await) });
+        let owner = Rc::clone(core);
+        let repair = async move { sender.complete(repair(&owner, &band, findings).await) };
+        core.spawn(background::inherit(core, repair));
         let left = reply.wait().await?;
         match left.any_lost {
             true => scrubbed.unrepaired = left.shards,
@@ -127,15 +124,10 @@ fn record_damage(core: &Core, findings: &Findings) -> BTreeMap<DriveId, u64> {
 }
 
 /// Repairs the damage as far as possible.
-async fn repair(
-    core: &Rc<Core>,
-    band: &Rc<BandState>,
-    mut findings: Findings,
-    pace: Option<Rc<dyn Pace>>,
-) -> Result<Left, VolumeError> {
-    if rebuild_columns(core, band, &findings, pace.as_ref()).await {
+async fn repair(core: &Rc<Core>, band: &Rc<BandState>, mut findings: Findings) -> Result<Left, VolumeError> {
+    if rebuild_columns(core, band, &findings).await {
         // The new chunks may be on the same drives, and no better.
-        findings = inspect(core, band, pace.as_deref()).await?;
+        findings = inspect(core, band).await?;
         record_damage(core, &findings);
     }
     let blocks = findings.damaged.iter().flat_map(|stripe| &stripe.blocks);
@@ -158,26 +150,17 @@ async fn repair(
 }
 
 /// Rebuilds the damaged columns if the other columns are all there and suffice. Returns whether any was rebuilt.
-async fn rebuild_columns(
-    core: &Rc<Core>,
-    band: &BandState,
-    findings: &Findings,
-    pace: Option<&Rc<dyn Pace>>,
-) -> bool {
+async fn rebuild_columns(core: &Rc<Core>, band: &BandState, findings: &Findings) -> bool {
     let damaged = findings.damaged.iter();
     let columns = ColumnSet(damaged.fold(0, |all, stripe| all | stripe.columns.0));
     let others_suffice = findings.is_complete && columns.count() <= band.geometry.m;
     if !band.is_closed() || !others_suffice || findings.has_wrong_parity {
         return false;
     }
-    let (engine, mut rebuilt) = (Engine(Rc::clone(core)), false);
+    let mut rebuilt = false;
     for column in (0..band.geometry.n()).filter(|column| columns.contains(*column)) {
-        let rebuild = match pace {
-            Some(pace) => engine.rebuild_paced(band.id, column, Rc::clone(pace)),
-            None => engine.rebuild(band.id, column),
-        };
         // Relocation repairs what a failed rebuild leaves.
-        rebuilt |= rebuild.await.is_ok();
+        rebuilt |= rebuild_column(core, band.id, column).await.is_ok();
     }
     rebuilt
 }

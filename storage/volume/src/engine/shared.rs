@@ -30,7 +30,7 @@ use crate::band::{BandState, Phase};
 use crate::error::VolumeError;
 use crate::map::PageMap;
 use crate::metrics::Counters;
-use crate::neighbours::Neighbours;
+use crate::scheduler::Scheduler;
 use crate::seams::{DirectoryError, Seams};
 use crate::settings::{Settings, VolumeIdentity};
 use crate::sync::{Changed, Notify, timeout_at};
@@ -93,7 +93,7 @@ pub(crate) struct Core {
     pub(crate) space: Space,
     pub(crate) tiers: Tiers,
     pub(crate) read_cache: Option<Rc<crate::read_cache::ReadCache>>,
-    pub(crate) neighbours: Rc<Neighbours>,
+    pub(crate) scheduler: Rc<Scheduler>,
 }
 
 /// A block of zeroes, for padding and for reads of unwritten blocks.
@@ -125,7 +125,7 @@ impl Core {
             space: Space::default(),
             tiers: Tiers::default(),
             read_cache: deps.drives.read_cache(),
-            neighbours: deps.env.neighbours(),
+            scheduler: deps.env.scheduler(),
             deps,
             settings,
             identity,

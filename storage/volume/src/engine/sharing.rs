@@ -18,11 +18,12 @@ use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 use super::checkpoint::{self, Purpose};
 use super::shared::Core;
 use super::{Engine, compaction, read};
-use crate::dedup::{BlockPage, Duty, ListedBlock, Place, StoreSnapshot, Version, matches_of, paced};
+use crate::dedup::{BlockPage, Duty, ListedBlock, Place, StoreSnapshot, Version, matches_of};
 use crate::entry::MapEntry;
 use crate::error::VolumeError;
 use crate::format::checksum::payload_crc;
 use crate::map::{Changes, HOST_LBA_END, MapError, Mapping, Reference, Root, Versions};
+use crate::scheduler::Class;
 use crate::seams::Base;
 use crate::sync::{Changed, Notify};
 
@@ -156,7 +157,9 @@ impl Engine {
                     return Ok(false);
                 }
                 let before = shared;
-                shared += paced(duty.pace, batch.len(), share(core, &*store, &batch)).await?;
+                shared += self
+                    .in_background(Class::Dedup, batch.len(), share(core, &*store, &batch))
+                    .await?;
                 if shared / REFERENCES_PER_CHECKPOINT > before / REFERENCES_PER_CHECKPOINT {
                     publish(core).await?;
                 }
@@ -246,7 +249,7 @@ impl Engine {
                     let contents = read::read_references(core, batch).await?;
                     compaction::replace_references(core, batch, contents).await
                 };
-                paced(duty.pace, batch.len(), copy).await?;
+                self.in_background(Class::Dedup, batch.len(), copy).await?;
                 self.account_for_copy().await?;
             }
             if references.is_empty() {

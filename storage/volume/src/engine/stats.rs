@@ -124,7 +124,7 @@ impl Engine {
 /// The live data of a volume, as in [`Stats`].
 #[derive(Default)]
 pub(super) struct Estimate {
-    logical_bytes: u64,
+    pub(super) logical_bytes: u64,
     pub(super) stored_bytes: u64,
     pub(super) raw_bytes: u64,
 }

@@ -3,6 +3,7 @@
 //! [`host`] queues host commands after their [`preparation`], and [`root`] writes a checkpoint's root. [`append`] forms stripes from the queues of
 //! two [`stream`]s, at a time that [`group_commit`] chooses. Each goes to a [`head`], whose bands [`band_prefetch`]
 //! provides. [`encoding`] computes their shards, and [`in_flight`] writes them and enters their blocks into the map.
+//! [`yielding`] sends the stripes of background work.
 //!
 //! With a fast tier, those stripes go there. The capacity tier gets only [`segment`]s: the copies of two more streams, and
 //! the host writes that [`bypass`] sends.
@@ -29,6 +30,7 @@ mod strays;
 mod stream;
 mod vacate;
 mod work;
+mod yielding;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -65,7 +67,7 @@ pub(super) use segment::{Route, enqueue_for_segment};
 pub(super) use shard_writes::{split_into_writes, write_rows};
 pub(super) use strays::return_stray_bands;
 pub(super) use vacate::vacate;
-pub(super) use work::{BlockWork, Op, PageAppend, Target, Work, ZeroWork};
+pub(super) use work::{BlockWork, Delivery, Op, PageAppend, Target, Work, ZeroWork};
 
 /// State of the write path.
 pub(crate) struct WriteState {

@@ -15,7 +15,6 @@ use weft_volume::error::VolumeError;
 use weft_volume::seams::Base;
 
 use super::{Missing, RETRY, Served};
-use crate::healing::budget::Unslotted;
 
 /// The next step of a member.
 enum Step {
@@ -127,7 +126,6 @@ impl Served {
         let is_wanted = || joined(&self.ownership.map()) == joined(map);
         let resources = &self.ownership.parts.resources;
         let duty = Duty {
-            pace: &Unslotted(Rc::clone(self.ownership.healer().budget())),
             is_wanted: &is_wanted,
             memory_bytes: resources.dedup_memory_bytes() / self.ownership.parts.thread.all().count(),
         };

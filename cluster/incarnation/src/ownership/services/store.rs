@@ -16,14 +16,14 @@ use weft_proto::id::VolumeId;
 use weft_proto::units::{BLOCK_BYTES, Lba};
 use weft_state::ClusterMap;
 use weft_state::services::{DedupCommand, PassResult, ServiceCommand, Snapshot, Store};
-use weft_volume::dedup::{BlockPage, Blocks, Duty, Outcome, Pass, Version, paced};
+use weft_volume::dedup::{BlockPage, Blocks, Duty, Outcome, Pass, Version};
 use weft_volume::engine::Engine;
 use weft_volume::error::VolumeError;
+use weft_volume::scheduler::Class;
 use weft_volume::seams::Env;
 
 use self::until_deleted::UntilDeleted;
 use super::{Ownership, Served};
-use crate::healing::budget::Unslotted;
 
 /// Interval at which the progress of a pass is recorded.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -31,7 +31,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause after a pass that has failed.
 const PASS_RETRY: Duration = Duration::from_secs(5);
 
-/// Blocks that are read in one step of the healing budget.
+/// Blocks that are read in one step of background work.
 const STEP_BLOCKS: usize = 128;
 
 impl Served {
@@ -93,7 +93,6 @@ impl Served {
                 .ok_or(VolumeError::StoreUnavailable)?,
             members,
             duty: &Duty {
-                pace: &Unslotted(Rc::clone(self.ownership.healer().budget())),
                 is_wanted: &is_wanted,
                 memory_bytes: resources.dedup_memory_bytes(),
             },
@@ -140,7 +139,7 @@ impl Served {
 }
 
 impl Ownership {
-    /// Returns the blocks of a volume that is served here and not encrypted. They are read under the healing budget.
+    /// Returns the blocks of a volume that is served here and not encrypted. They are read as background work.
     #[must_use]
     pub fn blocks(&self, volume: VolumeId) -> Option<Rc<dyn Blocks>> {
         let map = self.map();
@@ -151,7 +150,6 @@ impl Ownership {
         Some(Rc::new(LocalBlocks {
             engine: self.engines.borrow().get(&volume)?.clone(),
             is_store: found.is_store(),
-            pace: Unslotted(Rc::clone(self.healer().budget())),
             env: Rc::clone(&self.parts.env),
         }))
     }
@@ -161,7 +159,6 @@ impl Ownership {
 struct LocalBlocks {
     engine: Engine,
     is_store: bool,
-    pace: Unslotted,
     env: Rc<dyn Env>,
 }
 
@@ -177,7 +174,7 @@ impl LocalBlocks {
                 }
                 Some(())
             };
-            paced(&self.pace, step.len(), read).await?;
+            self.engine.in_background(Class::Dedup, step.len(), read).await?;
         }
         Some(converted)
     }
@@ -199,7 +196,7 @@ impl Blocks for LocalBlocks {
                 this.engine.list_blocks(from)
             };
             // A page of the map is about as long as a dozen blocks.
-            paced(&this.pace, 12, page).await.ok()
+            this.engine.in_background(Class::Dedup, 12, page).await.ok()
         }
         .boxed_local()
     }

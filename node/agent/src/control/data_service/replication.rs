@@ -19,6 +19,7 @@ use weft_security::Access;
 use weft_state::map::Volume;
 use weft_state::services::replication::PointId;
 use weft_volume::engine::Engine;
+use weft_volume::scheduler::Class;
 
 use super::{BLOCK, DataService, blocks, check_readable, live_device, of_block_error, running_filters};
 use crate::data::Shard;
@@ -166,7 +167,10 @@ impl DataService {
                         .sum(),
                 );
                 let mut reads = stream::iter(&ranges)
-                    .map(|range| device.read(*range))
+                    .map(|range| {
+                        let read = async { device.read(*range).await };
+                        engine.in_background(Class::Transfer, range.count as usize, read)
+                    })
                     .buffered(READS_MAX);
                 for range in &ranges {
                     let data = reads.try_next().await.map_err(of_block_error)?;

@@ -23,7 +23,7 @@ use weft_volume::map::Changes;
 
 use super::BLOCK;
 
-/// Time for an owner to list one page, or to read a few MiB under its healing budget.
+/// Time for an owner to list one page, or to read a few MiB as background work.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The way to the owners of volumes.

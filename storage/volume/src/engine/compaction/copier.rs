@@ -13,11 +13,11 @@ use weft_proto::band::BandPurpose;
 
 use super::copies::LiveBlock;
 use super::liveness::Registered;
-use super::pacing::{self, Pace};
+use super::pacing::{self, Credit};
 use crate::engine::read::Defect;
 use crate::engine::shared::Core;
-use crate::engine::write::{BlockWork, Op, Route, Target, Work};
-use crate::engine::{read, write};
+use crate::engine::write::{BlockWork, Delivery, Op, Route, Target, Work};
+use crate::engine::{background, read, write};
 use crate::error::VolumeError;
 use crate::format::header::BLOCKS_MAX;
 use crate::map::is_map_lba;
@@ -58,7 +58,7 @@ impl<'a> Copier<'a> {
     }
 
     /// Reads all of `live`, and writes most of it.
-    pub(super) async fn copy(&mut self, mut live: Registered<'a>, pace: Pace) -> Result<(), VolumeError> {
+    pub(super) async fn copy(&mut self, mut live: Registered<'a>, credit: Credit) -> Result<(), VolumeError> {
         let core = self.core;
         let total = live.blocks.len();
         // Backwards, since batches are taken from the end.
@@ -90,7 +90,7 @@ impl<'a> Copier<'a> {
             } else {
                 count as f64 / total as f64
             };
-            pacing::after_batch(core, pace.part(share)).await;
+            pacing::after_batch(core, credit.part(share));
             if live.blocks.is_empty() {
                 return Ok(());
             }
@@ -119,10 +119,36 @@ impl<'a> Copier<'a> {
         Ok(())
     }
 
+    /// Writes the first `count` waiting blocks in their turn. Unless steps are small, they may still be on their way afterwards.
+    async fn write(&mut self, mut count: usize) -> Result<(), VolumeError> {
+        let core = self.core;
+        if count == 0 {
+            return self.queue(0, Delivery::Direct).await;
+        }
+        while count > 0 {
+            let turn = background::turn(core).await;
+            if self.route.is_some() || !background::has_small_steps(core) {
+                let yields = background::yields(turn.as_ref());
+                let delivery = if yields {
+                    Delivery::Yielding
+                } else {
+                    Delivery::Direct
+                };
+                return self.queue(count, delivery).await;
+            }
+            let stripe = count.min(BLOCKS_MAX);
+            self.queue(stripe, Delivery::ShardByShard).await?;
+            self.queue(0, Delivery::Direct).await?;
+            count -= stripe;
+        }
+        Ok(())
+    }
+
     /// Queues the first `count` waiting blocks, and then waits for those that were queued before.
-    async fn write(&mut self, count: usize) -> Result<(), VolumeError> {
+    async fn queue(&mut self, count: usize, delivery: Delivery) -> Result<(), VolumeError> {
         let core = self.core;
         let group = Op::new(count);
+        group.delivery.set(delivery);
         for (found, data) in self
             .waiting
             .blocks

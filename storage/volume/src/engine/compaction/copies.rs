@@ -15,7 +15,7 @@ use weft_proto::id::Sequence;
 use weft_proto::units::Lba;
 
 use crate::engine::shared::Core;
-use crate::engine::write::Op;
+use crate::engine::write::{Delivery, Op};
 use crate::entry::MapEntry;
 use crate::map::{Generation, PageMap};
 
@@ -51,6 +51,11 @@ impl BlockCopy {
     /// Whether its relocation waits for it.
     pub(crate) fn is_awaited(&self) -> bool {
         self.group.borrow().is_flushed()
+    }
+
+    /// Returns how its relocation wants it written.
+    pub(crate) fn delivery(&self) -> Delivery {
+        self.group.borrow().delivery.get()
     }
 
     /// Whether a newer version is visible.

@@ -152,7 +152,7 @@ impl Destager {
 
 /// Relocates the live blocks of `bands` together, so that only the last segment is padded.
 async fn empty(core: &Rc<Core>, bands: &[Rc<BandState>]) -> Result<(), VolumeError> {
-    let pace = pacing::start_destaging(core, bands);
+    let credit = pacing::start_destaging(core, bands);
     let mut listed = Vec::new();
     let mut windows = Vec::new();
     let mut result = Ok(());
@@ -166,7 +166,7 @@ async fn empty(core: &Rc<Core>, bands: &[Rc<BandState>]) -> Result<(), VolumeErr
             Err(error) => result = Err(error),
         }
     }
-    match relocate_windows(core, windows, pace, CountedBy::Relocation).await {
+    match relocate_windows(core, windows, credit, CountedBy::Relocation).await {
         Ok(_) => listed.retain(|band| mark_emptied(core, band)),
         // One lost block must not keep the other bands of its batch.
         Err(error) if listed.len() > 1 && error != DirectoryError::NoSpace.into() && core.is_serving() => {

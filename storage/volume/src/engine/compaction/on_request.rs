@@ -9,10 +9,11 @@ use weft_block::reply::Oneshot;
 use weft_proto::units::Lba;
 
 use super::copier::CountedBy;
-use super::pacing::Pace;
+use super::pacing::Credit;
 use super::policy::compact;
 use super::relocation::relocate_candidates;
 use crate::band::BandState;
+use crate::engine::background;
 use crate::engine::shared::Core;
 use crate::entry::MapEntry;
 use crate::error::VolumeError;
@@ -35,7 +36,7 @@ pub(crate) async fn empty_band(core: &Rc<Core>, band: &Rc<BandState>) -> Result<
         let is_done = || core.band(band.id).is_none() || core.compaction.progress(band.id).is_emptied;
         let deadline = core.deps.env.now().after(ROOM_WAIT);
         while !is_done() {
-            match compact(&core, &band, Pace::Full).await {
+            match compact(&core, &band, Credit::NONE).await {
                 Err(VolumeError::Directory(DirectoryError::NoSpace)) if core.deps.env.now() < deadline => {
                     core.sleep(core.settings.retry * 5).await;
                 }
@@ -64,7 +65,7 @@ pub(crate) async fn relocate_readable(
     run_detached(core, |core| async move {
         let mut failed = Vec::new();
         for batch in candidates.chunks(core.settings.compaction_blocks.max(1)) {
-            if relocate_candidates(&core, batch.to_vec(), Pace::Full, CountedBy::Caller)
+            if relocate_candidates(&core, batch.to_vec(), Credit::NONE, CountedBy::Caller)
                 .await
                 .is_ok()
             {
@@ -72,7 +73,7 @@ pub(crate) async fn relocate_readable(
             }
             for block in batch.chunks(1) {
                 if let Err(error) =
-                    relocate_candidates(&core, block.to_vec(), Pace::Full, CountedBy::Caller).await
+                    relocate_candidates(&core, block.to_vec(), Credit::NONE, CountedBy::Caller).await
                 {
                     core.check_serving()?;
                     tracing::debug!(volume = %core.volume, lba = %block[0].0, %error, "block not relocated");
@@ -91,7 +92,10 @@ async fn run_detached<T: 'static, F: Future<Output = T> + 'static>(
     work: impl FnOnce(Rc<Core>) -> F,
 ) -> T {
     let reply = Rc::new(Oneshot::default());
-    let (sender, work) = (Rc::clone(&reply), work(Rc::clone(core)));
+    let (sender, work) = (
+        Rc::clone(&reply),
+        background::inherit(core, work(Rc::clone(core))),
+    );
     core.compaction.requests.set(core.compaction.requests.get() + 1);
     core.spawn_with(|core| async move {
         let result = work.await;

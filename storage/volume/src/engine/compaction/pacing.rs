@@ -1,9 +1,8 @@
-//! Paces compaction and host writes against each other (`docs/design/compaction.md`).
+//! Keeps compaction and host writes in step (`docs/design/compaction.md`).
 //!
 //! While compaction has work, the space that hosts consume is a *debt*, and the space that compaction reclaims pays the debt
-//! off. In a pool that is low on space, the debt delays host stripes, so that hosts slow down to the rate of compaction
-//! instead of stalling at a refused band. Without a debt, compaction pauses between batches while the hosts of any volume
-//! on its thread are busy.
+//! off. The debt tells the scheduler how much compaction [needs](need) to go on. In a pool that is low on space, the debt also
+//! delays host stripes, so that hosts slow down to the rate of compaction instead of stalling at a refused band.
 //!
 //! A fast tier has a separate debt, which destaging pays off. In the capacity tier, destaging then runs up the debt as hosts
 //! otherwise do. So the capacity tier slows destaging, and the fast tier slows hosts.
@@ -19,8 +18,8 @@ use weft_proto::band::Tier;
 use super::victims::gain;
 use crate::band::BandState;
 use crate::engine::shared::Core;
+use crate::scheduler::Need;
 use crate::seams::Timestamp;
-use crate::sync::timeout_at;
 
 /// The debt for each block that hosts write. It is above 1 so that free space grows, and higher in a pool short of space.
 const CHARGE: f64 = 1.125;
@@ -44,40 +43,29 @@ const TIMER_SLACK: Duration = Duration::from_millis(2);
 /// Compaction that has reclaimed nothing for this long is waiting for drives or for Raft, so slowing hosts would not help.
 const STUCK_AFTER: Duration = Duration::from_secs(1);
 
-/// The ratio of compaction's pause to its working time, while hosts always have a command in flight.
-///
-/// `PAUSE_FACTOR` keeps compaction out of the hosts' 99th percentile of latency. It also applies in a pool that is low on
-/// space, where the debt makes compaction keep up. `PAUSE_FACTOR_WHEN_NEEDED` applies to a rewrite, and to a fast tier that is
-/// low on space.
-const PAUSE_FACTOR: f64 = 31.0;
-const PAUSE_FACTOR_WHEN_NEEDED: f64 = 3.0;
+/// Compaction is urgent from the debt limit divided by this. In a pool that has room, the debt grows no further.
+const URGENT_DIVISOR: f64 = 4.0;
 
-const PAUSE_MIN: Duration = Duration::from_millis(1);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
-
-/// How fast a relocation runs.
+/// The debt that a relocation pays off.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Pace {
-    /// Without pauses, for a caller that has its own budget.
-    Full,
-    /// With pauses that depend on the hosts' load and debt.
-    Yielding {
-        /// The space that the relocation reclaims.
-        gain: f64,
-        /// The tier in which the space is reclaimed.
-        tier: Tier,
-    },
+pub(crate) struct Credit {
+    /// The space that the relocation reclaims.
+    gain: f64,
+    /// The tier in which the space is reclaimed, or `None` for a relocation that has another purpose.
+    tier: Option<Tier>,
 }
 
-impl Pace {
-    /// Returns the pace of a `share` of the relocation.
+impl Credit {
+    pub(crate) const NONE: Self = Self {
+        gain: 0.0,
+        tier: None,
+    };
+
+    /// Returns the credit for a `share` of the relocation.
     pub(super) fn part(self, share: f64) -> Self {
-        match self {
-            Self::Full => self,
-            Self::Yielding { gain, tier } => Self::Yielding {
-                gain: gain * share,
-                tier,
-            },
+        Self {
+            gain: self.gain * share,
+            ..self
         }
     }
 }
@@ -94,8 +82,19 @@ struct Ledger {
 }
 
 impl Ledger {
-    fn credit(&mut self, gain: f64, took: Duration) {
+    fn need(&self) -> Need {
+        match self.debt {
+            ..=0.0 => Need::Normal,
+            debt if debt < self.limit / URGENT_DIVISOR => Need::Behind,
+            _ => Need::Urgent,
+        }
+    }
+
+    fn credit(&mut self, gain: f64, took: Option<Duration>) {
         self.debt = (self.debt - gain).max(-self.limit);
+        let Some(took) = took else {
+            return;
+        };
         let kept = (1.0 - gain / (RATE_HORIZON * self.limit)).max(0.5);
         self.gained = self.gained * kept + gain;
         self.seconds = self.seconds * kept + took.min(STUCK_AFTER).as_secs_f64();
@@ -117,10 +116,10 @@ pub(crate) struct Pacing {
     /// Whether compaction has bands to empty.
     is_active: Cell<bool>,
     ledger: Cell<Ledger>,
-    /// When compaction last started, or resumed after a batch.
+    /// When compaction last started, or ended a batch.
     resumed_at: Cell<Timestamp>,
-    /// The time of the last sample, and the sum of the hosts' latencies up to that time.
-    host_sample: Cell<(Timestamp, Duration)>,
+    /// Compaction has made no pause since then.
+    runs_without_pauses: Cell<bool>,
     /// The hosts' next stripe is not formed before this time.
     next_stripe_at: Cell<Option<Timestamp>>,
 }
@@ -131,7 +130,7 @@ impl Pacing {
             is_active: Cell::new(false),
             ledger: Cell::default(),
             resumed_at: Cell::new(Timestamp(0)),
-            host_sample: Cell::new((Timestamp(0), Duration::ZERO)),
+            runs_without_pauses: Cell::new(false),
             next_stripe_at: Cell::new(None),
         }
     }
@@ -155,8 +154,8 @@ fn drive_blocks(band: &Rc<BandState>) -> f64 {
     f64::from(band.rows) * f64::from(band.geometry.n())
 }
 
-/// Records that compaction starts to empty `victims`, and returns the pace of the relocation.
-pub(super) fn start(core: &Core, victims: &[Rc<BandState>]) -> Pace {
+/// Records that compaction starts to empty `victims`, and returns the credit for the relocation.
+pub(super) fn start(core: &Core, victims: &[Rc<BandState>]) -> Credit {
     let gains = victims
         .iter()
         .map(|band| gain(band, core.live_footprint(band)) * drive_blocks(band));
@@ -165,7 +164,7 @@ pub(super) fn start(core: &Core, victims: &[Rc<BandState>]) -> Pace {
 }
 
 /// Like [`start`], for bands of the fast tier. Only their map blocks are written to that tier again.
-pub(super) fn start_destaging(core: &Core, victims: &[Rc<BandState>]) -> Pace {
+pub(super) fn start_destaging(core: &Core, victims: &[Rc<BandState>]) -> Credit {
     let gains = victims
         .iter()
         .map(|band| gain(band, core.map().page_references(band.id)) * drive_blocks(band));
@@ -177,33 +176,21 @@ pub(super) fn start_destaging(core: &Core, victims: &[Rc<BandState>]) -> Pace {
     )
 }
 
-fn start_in(core: &Core, tier: Tier, gain: f64, limit: f64) -> Pace {
+fn start_in(core: &Core, tier: Tier, gain: f64, limit: f64) -> Credit {
     let pacing = pacing_of(core, tier);
     let mut ledger = pacing.ledger.get();
     ledger.limit = limit.max(DEBT_LIMIT_MIN);
     if !pacing.is_active.get() {
         ledger.debt = 0.0;
-        restart(core, pacing);
+        pacing.resumed_at.set(core.deps.env.now());
+        pacing.runs_without_pauses.set(false);
         pacing.is_active.set(true);
     }
     pacing.ledger.set(ledger);
-    Pace::Yielding { gain, tier }
-}
-
-/// Records the start of a relocation that reclaims no space, and returns its pace.
-pub(super) fn start_without_gain(core: &Core) -> Pace {
-    restart(core, &core.compaction.pacing);
-    Pace::Yielding {
-        gain: 0.0,
-        tier: Tier::Capacity,
+    Credit {
+        gain,
+        tier: Some(tier),
     }
-}
-
-fn restart(core: &Core, pacing: &Pacing) {
-    let now = core.deps.env.now();
-    pacing.stop();
-    pacing.resumed_at.set(now);
-    pacing.host_sample.set((now, core.neighbours.host_time()));
 }
 
 /// Adds a stripe of new data to the debt of `tier`. The stripe takes `blocks` of a band.
@@ -227,12 +214,12 @@ fn add_debt(core: &Core, tier: Tier, blocks: f64) {
     let most = if space.is_low() {
         ledger.limit
     } else {
-        ledger.limit / 4.0
+        ledger.limit / URGENT_DIVISOR
     };
-    let was_ahead = ledger.debt <= 0.0;
+    let need = ledger.need();
     ledger.debt = (ledger.debt + blocks * charge).min(most);
     pacing.ledger.set(ledger);
-    if was_ahead && ledger.debt > 0.0 {
+    if ledger.need() != need {
         core.compaction.wake();
     }
     let now = core.deps.env.now();
@@ -241,7 +228,7 @@ fn add_debt(core: &Core, tier: Tier, blocks: f64) {
     let slows = space.is_low() && !is_stuck && !gap.is_zero();
     let due = pacing.next_stripe_at.get().unwrap_or(now);
     let late = now.since(due).min(TIMER_SLACK);
-    let next = Timestamp(now.after(gap).0.saturating_sub(late.as_nanos() as u64));
+    let next = now.after(gap).before(late);
     pacing.next_stripe_at.set(slows.then_some(next));
 }
 
@@ -252,50 +239,39 @@ pub(crate) fn delays_hosts_until(core: &Core, tier: Tier) -> Option<Timestamp> {
     (core.is_serving() && core.deps.env.now() < due).then_some(due)
 }
 
-/// Credits the space that a batch has reclaimed, and pauses for as long as hosts need the drives more than compaction does.
-pub(super) async fn after_batch(core: &Core, pace: Pace) {
-    let Pace::Yielding { gain, tier } = pace else {
+/// Credits the space that a batch has reclaimed.
+pub(super) fn after_batch(core: &Core, credit: Credit) {
+    let Some(tier) = credit.tier else {
         return;
     };
     let pacing = pacing_of(core, tier);
-    let ended = core.deps.env.now();
-    let worked = ended.since(pacing.resumed_at.get());
+    let now = core.deps.env.now();
+    let took = now.since(pacing.resumed_at.replace(now));
     if pacing.is_active.get() {
         let mut ledger = pacing.ledger.get();
-        ledger.credit(gain, worked);
+        // The time of a batch with pauses says nothing of the rate that compaction can reach.
+        ledger.credit(credit.gain, pacing.runs_without_pauses.get().then_some(took));
         pacing.ledger.set(ledger);
+        pacing.runs_without_pauses.set(need(core, tier) != Need::Normal);
     }
-    let (sampled_at, before) = pacing.host_sample.replace((ended, core.neighbours.host_time()));
-    let elapsed = ended.since(sampled_at).max(PAUSE_MIN);
-    let host_load = (core.neighbours.host_time() - before)
-        .div_duration_f64(elapsed)
-        .min(1.0);
-    pacing.resumed_at.set(ended);
-    // The relocations of a thread share the time that hosts leave to compaction.
-    let pausing = core.neighbours.pause();
-    while core.is_serving() {
-        let woken = core.compaction.woken();
-        let factor = pause_factor(core, tier) * f64::from(pausing.count());
-        let pause = worked.mul_f64(host_load * factor).min(PAUSE_MAX);
-        if core.deps.env.now().since(ended) + PAUSE_MIN > pause {
-            break;
-        }
-        let _ = timeout_at(&*core.deps.env, ended.after(pause), woken).await;
-    }
-    pacing.resumed_at.set(core.deps.env.now());
 }
 
-fn pause_factor(core: &Core, tier: Tier) -> f64 {
+/// Whether hosts of this or another volume wait for space in `tier`, or are about to.
+pub(crate) fn lacks_space(core: &Core, tier: Tier) -> bool {
     let space = core.space_of(tier);
+    space.is_short() || space.is_wanted() || space.is_stalled() || core.write.is_host_waiting_for_space()
+}
+
+/// Returns how much the relocations that empty bands of `tier` need to go on.
+pub(crate) fn need(core: &Core, tier: Tier) -> Need {
+    if lacks_space(core, tier) {
+        return Need::Urgent;
+    }
     let pacing = pacing_of(core, tier);
-    let is_behind = pacing.is_active.get() && pacing.ledger.get().debt > 0.0;
-    let is_urgent = space.is_short() || space.is_wanted() || space.is_stalled();
-    if is_behind || is_urgent || core.write.is_host_waiting_for_space() {
-        0.0
-    } else if tier == Tier::Fast && space.is_low() || core.compaction.scans.has_due() {
-        PAUSE_FACTOR_WHEN_NEEDED
-    } else {
-        PAUSE_FACTOR
+    match pacing.ledger.get().need() {
+        need if need != Need::Normal && pacing.is_active.get() => need,
+        _ if tier == Tier::Fast && core.space_of(tier).is_low() => Need::Behind,
+        _ => Need::Normal,
     }
 }
 
@@ -311,7 +287,7 @@ mod tests {
             ..Ledger::default()
         };
         assert_eq!(ledger.stripe_gap(200.0), Duration::ZERO, "the rate is not known");
-        (0..10).for_each(|_| ledger.credit(1000.0, Duration::from_millis(10)));
+        (0..10).for_each(|_| ledger.credit(1000.0, Some(Duration::from_millis(10))));
         for (debt, micros) in [(-1.0, 0), (1_000.0, 222), (5_000.0, 2_000), (10_000.0, 8_000)] {
             let gap = Ledger { debt, ..ledger }.stripe_gap(200.0);
             assert!(

@@ -12,7 +12,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::pacing::{self, Pace};
+use super::pacing::{self, Credit};
 use super::relocation::{PART_ROWS, mark_emptied, relocate_band, relocate_bands};
 use super::scans;
 use super::shortage::Collector;
@@ -102,7 +102,8 @@ pub(crate) async fn compaction_loop(core: &Rc<Core>) {
         if !is_check_due(core, checked) {
             core.compaction.pacing.stop();
             let idle_at = core.write.host_band_opened_at().after(IDLE_AFTER);
-            let _ = timeout_at(&*core.deps.env, idle_at, Box::pin(changed)).await;
+            let deadline = scans::next_check(core).map_or(idle_at, |at| at.min(idle_at));
+            let _ = timeout_at(&*core.deps.env, deadline, Box::pin(changed)).await;
             continue;
         }
         core.compaction.busy.set(true);
@@ -130,7 +131,10 @@ pub(crate) async fn compaction_loop(core: &Rc<Core>) {
                     })
                     .await
                 }
-                None if scans::is_rewrite_due(core) => scans::rewrite(core).await,
+                None if scans::is_rewrite_due(core) => {
+                    core.compaction.pacing.stop();
+                    scans::rewrite(core).await
+                }
                 None => match checkpoint_due(core) {
                     Some(due) if due <= core.deps.env.now() => {
                         checkpoint::run(core, Purpose::Ordinary).await.map(drop)
@@ -197,7 +201,8 @@ fn checkpoint_due(core: &Core) -> Option<Timestamp> {
     frees_space.then(|| last.after(IDLE_AFTER))
 }
 
-/// Waits for a wake-up, or until the volume becomes idle, a band or a merge may be retried, or a checkpoint is due.
+/// Waits for a wake-up, or until the volume becomes idle, a band, a merge or a rewrite may be retried, or a
+/// checkpoint is due.
 async fn wait_for_garbage(core: &Core, changed: Changed, root_due: Option<Timestamp>) {
     let now = core.deps.env.now();
     let idle_at = (!is_idle(core)).then(|| now.after(IDLE_AFTER));
@@ -209,7 +214,13 @@ async fn wait_for_garbage(core: &Core, changed: Changed, root_due: Option<Timest
         retries.filter(|until| *until > now).min()
     };
     let merge_retry = Some(core.compaction.next_whole_merge.get()).filter(|until| *until > now);
-    let deadlines = [idle_at, band_retry, root_due, merge_retry];
+    let deadlines = [
+        idle_at,
+        band_retry,
+        root_due,
+        merge_retry,
+        scans::next_check(core),
+    ];
     match deadlines.into_iter().flatten().min() {
         None => changed.await,
         Some(deadline) => {
@@ -318,12 +329,12 @@ fn map_pass_is_cheaper(core: &Core, bands: &[Rc<BandState>]) -> bool {
 pub(super) async fn compact(
     core: &Rc<Core>,
     band: &Rc<BandState>,
-    pace: Pace,
+    credit: Credit,
 ) -> Result<Option<f64>, VolumeError> {
     let live = core.live_footprint(band);
     let share = gain(band, live);
     let _room = write::reserve_for_copies(core, live, Route::of(band)).await?;
-    if relocate_band(core, band, pace).await? {
+    if relocate_band(core, band, credit).await? {
         return Ok(mark_emptied(core, band).then_some(share));
     }
     checkpoint::merge_runs(core, MERGE_STEPS_IN_NEED).await;

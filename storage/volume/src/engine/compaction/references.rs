@@ -10,6 +10,7 @@ use weft_proto::band::BandPurpose;
 use weft_proto::units::Lba;
 
 use super::liveness::{Registered, find_live};
+use crate::engine::background;
 use crate::engine::shared::Core;
 use crate::engine::write::{self, BlockWork, Op, Target, Work};
 use crate::entry::MapEntry;
@@ -58,6 +59,7 @@ pub(crate) async fn replace_references(
         .iter()
         .map(|(lba, reference)| (*lba, reference.sequence));
     let contents = BTreeMap::from_iter(versions.zip(contents));
+    let _turn = background::turn(core).await;
     let mut live = Registered::new(core);
     find_live(core, &candidates, &mut live).await?;
     core.check_serving()?;

@@ -19,7 +19,7 @@ use weft_proto::units::Lba;
 
 use super::copier::{Copier, CountedBy, enqueue_copy};
 use super::liveness::{Candidate, Registered, find_live};
-use super::pacing::Pace;
+use super::pacing::Credit;
 use crate::band::BandState;
 use crate::engine::read;
 use crate::engine::shared::{Core, State};
@@ -43,7 +43,7 @@ const FILTERED_PER_YIELD: usize = 128;
 pub(crate) async fn relocate_band(
     core: &Rc<Core>,
     band: &Rc<BandState>,
-    pace: Pace,
+    credit: Credit,
 ) -> Result<bool, VolumeError> {
     let mut headers = read::Headers::none(band);
     let mut none_pending = true;
@@ -53,7 +53,7 @@ pub(crate) async fn relocate_band(
         let Some(windows) = list_part(core, band, rows, &mut headers).await? else {
             return Ok(false);
         };
-        none_pending &= relocate_windows(core, windows, pace.part(share), CountedBy::Relocation).await?;
+        none_pending &= relocate_windows(core, windows, credit.part(share), CountedBy::Relocation).await?;
         // A checkpoint has found nothing left in it.
         if core.band(band.id).is_none() {
             break;
@@ -134,7 +134,7 @@ pub(crate) async fn blocks_outside(
 pub(crate) async fn relocate_bands(
     core: &Rc<Core>,
     bands: &[Rc<BandState>],
-    pace: Pace,
+    credit: Credit,
 ) -> Result<bool, VolumeError> {
     // A checkpoint may have freed some since they were chosen, and their records are no longer counted.
     let ids = bands
@@ -145,7 +145,7 @@ pub(crate) async fn relocate_bands(
     let Some(live_blocks) = while_serving(core, core.map().residents(&ids)).await?? else {
         return Ok(false);
     };
-    if !relocate_candidates(core, live_blocks, pace, CountedBy::Relocation).await? {
+    if !relocate_candidates(core, live_blocks, credit, CountedBy::Relocation).await? {
         return Ok(false);
     }
     for band in bands {
@@ -181,7 +181,7 @@ pub(crate) fn mark_emptied(core: &Core, band: &BandState) -> bool {
 pub(super) async fn relocate_candidates(
     core: &Rc<Core>,
     mut candidates: Vec<Candidate>,
-    pace: Pace,
+    credit: Credit,
     counted_by: CountedBy,
 ) -> Result<bool, VolumeError> {
     if candidates.len() > WINDOW_BLOCKS {
@@ -193,14 +193,14 @@ pub(super) async fn relocate_candidates(
     };
     let windows = candidates.chunks_mut(WINDOW_BLOCKS).map(by_lba).collect();
     drop(candidates);
-    relocate_windows(core, windows, pace, counted_by).await
+    relocate_windows(core, windows, credit, counted_by).await
 }
 
 /// Does [`relocate_candidates`]. The LBAs of each window ascend.
 pub(super) async fn relocate_windows(
     core: &Rc<Core>,
     windows: Vec<Vec<Candidate>>,
-    pace: Pace,
+    credit: Credit,
     counted_by: CountedBy,
 ) -> Result<bool, VolumeError> {
     let candidates: usize = windows.iter().map(Vec::len).sum();
@@ -220,7 +220,7 @@ pub(super) async fn relocate_windows(
             let mut live = Registered::new(core);
             none_pending &= find_live(core, &window, &mut live).await?;
             let share = window.len() as f64 / candidates.max(1) as f64;
-            copier.copy(live, pace.part(share)).await?;
+            copier.copy(live, credit.part(share)).await?;
         }
         Ok(none_pending)
     };

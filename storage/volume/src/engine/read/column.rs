@@ -9,8 +9,8 @@ use weft_proto::id::{BandId, DriveId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
 use crate::band::BandState;
-use crate::engine::health;
 use crate::engine::shared::Core;
+use crate::engine::{background, health};
 use crate::entry::MapEntry;
 use crate::sync::with_stall_timeout;
 
@@ -114,7 +114,7 @@ async fn read_rows_within(
     let (device, range) = locate_rows(core, band, column, row, count)?;
     let _pin = Rc::clone(&band.pin);
     // A rebuild may have moved the chunk to a drive with a smaller maximum transfer size.
-    let rows_max = (device.info().transfer_bytes_max / BLOCK_BYTES as u32).max(1);
+    let rows_max = command_rows_max(core, band, device.info().transfer_bytes_max);
     if count > rows_max {
         let mut bytes = BytesMut::with_capacity(count as usize * BLOCK_BYTES);
         for first in (0..count).step_by(rows_max as usize) {
@@ -150,7 +150,19 @@ async fn read_rows_within(
     }
 }
 
-/// Runs the read that `start` submits to `drive`. Returns `None`, and suspects the drive, if the read times out.
+/// Returns the most rows of a read from `band`, of which the drive takes `bytes_max`. A rotating drive spends its time
+/// seeking, so smaller commands would help no host.
+#[inline]
+pub(super) fn command_rows_max(core: &Core, band: &BandState, bytes_max: u32) -> u32 {
+    let rows = (bytes_max / BLOCK_BYTES as u32).max(1);
+    if background::has_small_steps(core) && !band.has_hdd.get() {
+        rows.min(background::STEP_ROWS)
+    } else {
+        rows
+    }
+}
+
+/// Runs the read that `start` submits to `drive`, in its turn if the caller is background work. Returns `None`, and suspects the drive, if the read times out.
 pub(super) async fn timed_read<T: 'static>(
     core: &Rc<Core>,
     drive: DriveId,
@@ -158,10 +170,13 @@ pub(super) async fn timed_read<T: 'static>(
     limit: Duration,
     start: impl FnOnce() -> Io<T>,
 ) -> Option<Result<T, BlockError>> {
+    let turn = background::turn(core).await;
     core.counters.drive_reads.add(1);
-    let is_sampled = core.counters.drive_reads.get().is_multiple_of(READS_PER_SAMPLE);
+    // A command that yields at its drive says nothing of the drive's speed.
+    let is_sampled = core.counters.drive_reads.get().is_multiple_of(READS_PER_SAMPLE)
+        && !background::yields(turn.as_ref());
     let started = is_sampled.then(|| core.deps.env.recent());
-    let mut read = start();
+    let mut read = background::start(turn.as_ref(), start);
     let completion = with_stall_timeout(&*core.deps.env, limit, &mut read).await;
     match (&completion, started) {
         (Some(Ok(_)), Some(started)) => health::sample_read(core, drive, started, core.deps.env.recent()),

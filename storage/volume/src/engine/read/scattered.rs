@@ -13,7 +13,7 @@ use weft_proto::id::{BandId, DriveId};
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange};
 
 use super::cached;
-use super::column::{read_limit, timed_read};
+use super::column::{command_rows_max, read_limit, timed_read};
 use crate::band::BandState;
 use crate::engine::shared::Core;
 use crate::entry::MapEntry;
@@ -27,6 +27,9 @@ const COMMAND_BYTES_MAX: u32 = 256 << 10;
 /// Fewer extents hardly share a drive, and longer extents are worth a command each.
 const EXTENTS_MIN: usize = 8;
 const EXTENT_ROWS_MAX: usize = 8;
+
+/// Blocks whose checksums background work verifies between two yields: some microseconds.
+const VERIFIED_PER_YIELD: usize = 64;
 
 /// Consecutive rows of one column.
 #[derive(Clone, Copy)]
@@ -54,11 +57,16 @@ pub(crate) async fn read_scattered(core: &Rc<Core>, blocks: &[(Lba, MapEntry)]) 
         count: block.1.packing.rows(),
     });
     let read = gather(core, wanted, |_, _, _| true).await;
-    let verify = |((lba, entry), rows): (&(Lba, MapEntry), Option<Bytes>)| {
-        let stored = entry.stored_in(&rows?, entry.row);
-        (block_crc(core.volume, *lba, entry.sequence, &stored) == entry.crc).then_some(stored)
-    };
-    blocks.iter().zip(read).map(verify).collect()
+    let mut verified = Vec::with_capacity(blocks.len());
+    for (index, ((lba, entry), rows)) in blocks.iter().zip(read).enumerate() {
+        if (index + 1).is_multiple_of(VERIFIED_PER_YIELD) && core.scheduler.current().is_some() {
+            core.deps.env.give_way().await;
+        }
+        let stored = rows.map(|rows| entry.stored_in(&rows, entry.row));
+        verified
+            .push(stored.filter(|stored| block_crc(core.volume, *lba, entry.sequence, stored) == entry.crc));
+    }
+    verified
 }
 
 /// Whether a host's read of these extents is worth [`gather_for_host`].
@@ -126,7 +134,12 @@ async fn read_drive(core: Rc<Core>, rows: List<Located>) -> Option<List<(usize, 
         start: Lba(rows.byte_offset / block_bytes),
         count: u64::from(rows.count) * BLOCK_BYTES as u64 / block_bytes,
     });
-    let length = u64::from(info.transfer_bytes_max.min(COMMAND_BYTES_MAX)) / block_bytes;
+    let rows_max = command_rows_max(
+        &core,
+        &rows[0].band,
+        info.transfer_bytes_max.min(COMMAND_BYTES_MAX),
+    );
+    let length = u64::from(rows_max) * BLOCK_BYTES as u64 / block_bytes;
     let limits = Limits {
         gap: 0,
         gaps: 0,

@@ -8,11 +8,11 @@ use futures_util::future::LocalBoxFuture;
 use weft_proto::band::ChunkAddress;
 use weft_proto::id::{BandId, DriveId};
 
-use super::{Rebuilt, end_stray_attempts, late_writes, rebuild_column};
+use super::{end_stray_attempts, late_writes};
 use crate::band::{BandState, Phase};
 use crate::engine::{Engine, compaction, write};
 use crate::error::VolumeError;
-use crate::seams::Pace;
+use crate::scheduler::Class;
 use crate::usage::BandUsage;
 
 impl Engine {
@@ -55,16 +55,6 @@ impl Engine {
         .boxed_local()
     }
 
-    /// Does [`Self::rebuild`], and starts each step only when `pace` allows.
-    pub fn rebuild_paced(
-        &self,
-        band: BandId,
-        column: u8,
-        pace: Rc<dyn Pace>,
-    ) -> LocalBoxFuture<'_, Result<Rebuilt, VolumeError>> {
-        rebuild_column(&self.0, band, column, Some(pace)).boxed_local()
-    }
-
     /// Moves the live blocks of a sealed band into bands of the volume's present geometry. The next checkpoint frees
     /// it. Returns `false` if it still holds a block of the page map, which a later attempt can move.
     ///
@@ -77,7 +67,9 @@ impl Engine {
             if !state.is_closed() {
                 return Err(VolumeError::NotSealed { band });
             }
-            compaction::empty_band(&self.0, &state).await
+            let blocks = self.0.live_footprint(&state) as usize;
+            self.in_background(Class::Healing, blocks, compaction::empty_band(&self.0, &state))
+                .await
         }
         .boxed_local()
     }
@@ -96,12 +88,6 @@ impl Engine {
     #[must_use]
     pub fn refusing_drives(&self) -> Vec<DriveId> {
         self.0.health.refusing()
-    }
-
-    /// Returns the bytes that hosts have read and written. Cheaper than [`Self::stats`].
-    #[must_use]
-    pub fn host_bytes(&self) -> u64 {
-        self.0.counters.user_bytes.get() + self.0.counters.user_read_bytes.get()
     }
 
     /// Whether a write of this engine to `chunk` is outstanding, or may still be submitted under a grant that it has

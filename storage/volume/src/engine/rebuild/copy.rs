@@ -9,11 +9,11 @@ use std::rc::Rc;
 use weft_block::BlockError;
 use weft_buffer::Bytes;
 
-use super::fill::{PacedStep, write_run};
+use super::fill::write_run;
 use super::{Attempt, check_band_unchanged};
 use crate::band::BandState;
-use crate::engine::read;
 use crate::engine::shared::{Core, ZERO_BLOCK};
+use crate::engine::{background, read};
 use crate::error::VolumeError;
 
 /// Rows per read and write: 256 KiB, so that a host's command does not wait long behind one.
@@ -26,7 +26,7 @@ pub(super) async fn copy_column(
     attempt: &Attempt,
 ) -> Result<(), VolumeError> {
     for row in (0..band.rows).step_by(COPY_ROWS as usize) {
-        let mut step = PacedStep::start(attempt).await;
+        let mut step = background::step(core).await;
         let rows = read_batch(core, band, attempt.replacement.column, row).await?;
         check_band_unchanged(core, band, Some(&attempt.replacement))?;
         step.bytes = rows.iter().map(|part| part.len() as u64).sum();

@@ -19,29 +19,12 @@ use super::{Attempt, Rebuilt, check_band_unchanged};
 use crate::band::BandState;
 use crate::engine::read::{ScanOptions, ScannedStripe};
 use crate::engine::shared::Core;
-use crate::engine::{health, read, write, zones};
+use crate::engine::{background, health, read, write, zones};
 use crate::error::VolumeError;
-use crate::seams::{Pace, Timestamp};
 use crate::sync::{stall_timeout, with_stall_timeout};
 
 /// Rows scanned at once, which bounds the number of headers in memory.
 const WINDOW_ROWS: u32 = 256;
-
-/// A step that the attempt's [`Pace`] has admitted. It ends when dropped.
-pub(super) struct PacedStep<'a> {
-    admitted: Option<(&'a dyn Pace, Timestamp)>,
-    pub(super) bytes: u64,
-}
-
-impl<'a> PacedStep<'a> {
-    pub(super) async fn start(attempt: &'a Attempt) -> Self {
-        let admitted = match &attempt.pace {
-            Some(pace) => Some((&**pace, pace.start_step().await)),
-            None => None,
-        };
-        Self { admitted, bytes: 0 }
-    }
-}
 
 impl Attempt {
     pub(super) fn count_shard(&self) {
@@ -49,14 +32,6 @@ impl Attempt {
             shards: done.shards + 1,
             ..done
         });
-    }
-}
-
-impl Drop for PacedStep<'_> {
-    fn drop(&mut self) {
-        if let Some((pace, started)) = self.admitted {
-            pace.end_step(started, self.bytes);
-        }
     }
 }
 
@@ -88,7 +63,7 @@ async fn write_shards(core: &Rc<Core>, band: &Rc<BandState>, attempt: &Attempt) 
     let mut unread = BTreeSet::new();
     for from in (0..band.rows).step_by(WINDOW_ROWS as usize) {
         let stripes = {
-            let _step = PacedStep::start(attempt).await;
+            let _step = background::step(core).await;
             check_band_unchanged(core, band, Some(&attempt.replacement))?;
             let options = ScanOptions::for_headers(from, from.saturating_add(WINDOW_ROWS));
             let scanned = read::scan_band(core, band, options).await?;
@@ -147,7 +122,7 @@ async fn rebuild_shard(
     if has_failed() {
         return;
     }
-    let mut step = PacedStep::start(attempt).await;
+    let mut step = background::step(core).await;
     let column = attempt.replacement.column;
     let result = async {
         check_band_unchanged(core, band, Some(&attempt.replacement))?;
@@ -196,14 +171,11 @@ pub(super) async fn write_run(
     let mut at = row;
     for buffers in write::split_into_writes(rows, rows_max, unit_rows) {
         let bytes: usize = buffers.iter().map(Bytes::len).sum();
-        track(
-            core,
-            attempt,
-            write::write_rows(&device, chunk, at, &buffers),
-            limit,
-        )
-        .await
-        .map_err(failed)?;
+        let turn = background::turn(core).await;
+        core.check_serving()?;
+        let written = background::start(turn.as_ref(), || write::write_rows(&device, chunk, at, &buffers));
+        track(core, attempt, written, limit).await.map_err(failed)?;
+        drop(turn);
         if read_back {
             compare(core, attempt, &device, at, &buffers)
                 .await
@@ -288,7 +260,9 @@ async fn compare(
         count: bytes as u64 / block_bytes,
     };
     let limit = health::stall_limit(core.settings.read_stall, health::is_hdd(core, chunk.drive));
-    let Some(read) = with_stall_timeout(&*core.deps.env, limit, device.read(range)).await else {
+    let turn = background::turn(core).await;
+    let read = background::start(turn.as_ref(), || device.read(range));
+    let Some(read) = with_stall_timeout(&*core.deps.env, limit, read).await else {
         health::mark_suspect(core, chunk.drive);
         return Err(BlockError::NotReady);
     };

@@ -12,6 +12,7 @@ use super::open;
 use crate::engine::shared::{Core, State};
 use crate::engine::{Engine, checkpoint, compaction};
 use crate::error::VolumeError;
+use crate::scheduler::Class;
 use crate::seams::Seams;
 use crate::settings::{Description, Settings, VolumeIdentity};
 
@@ -106,9 +107,17 @@ impl Opening {
 
 fn start_background_tasks(core: &Rc<Core>) {
     core.spawn_with(|core| async move { checkpoint::checkpoint_loop(&core).await });
-    core.spawn_with(|core| async move { compaction::compaction_loop(&core).await });
+    core.spawn_with(|core| async move {
+        core.scheduler
+            .run(Class::Compaction, compaction::compaction_loop(&core))
+            .await
+    });
     if core.has_fast_tier() {
-        core.spawn_with(compaction::destage_loop);
+        core.spawn_with(|core| async move {
+            core.scheduler
+                .run(Class::Destaging, compaction::destage_loop(Rc::clone(&core)))
+                .await
+        });
     }
     core.spawn_with(crate::engine::space::accounting::accounting_loop);
     crate::engine::salvage::start_evacuation(core);

@@ -16,7 +16,6 @@ use crate::engine::{compaction, lease, read};
 use crate::entry::{ColumnSet, MapEntry};
 use crate::error::VolumeError;
 use crate::map::{HOST_LBA_END, PageState, is_map_lba};
-use crate::seams::Pace;
 
 /// A stripe with missing or wrong shards, or a block whose stripe has no valid header left.
 pub(super) struct DamagedStripe {
@@ -53,17 +52,13 @@ pub(super) struct Findings {
 }
 
 /// Verifies `band` and returns its damage.
-pub(super) async fn inspect(
-    core: &Rc<Core>,
-    band: &Rc<BandState>,
-    pace: Option<&dyn Pace>,
-) -> Result<Findings, VolumeError> {
+pub(super) async fn inspect(core: &Rc<Core>, band: &Rc<BandState>) -> Result<Findings, VolumeError> {
     let before = Rc::clone(&band.band.borrow());
     let closed_rows = match band.is_closed() {
         true => band.rows,
         false => band.writer.borrow().append_row(),
     };
-    let verified = verify_band(core, band, pace).await?;
+    let verified = verify_band(core, band).await?;
     let mut findings = Findings {
         band: before,
         damaged: Vec::new(),

@@ -8,13 +8,13 @@ use weft_proto::units::BLOCK_BYTES;
 
 use super::rows::Rows;
 use crate::band::BandState;
+use crate::engine::background;
 use crate::engine::read::{self, Coverage};
 use crate::engine::shared::Core;
 use crate::entry::ColumnSet;
 use crate::error::VolumeError;
 use crate::format::checksum::{content_crc, followed_by_block, payload_crc};
 use crate::format::header::StripeHeader;
-use crate::seams::{Pace, Timestamp};
 
 /// What a pass over the rows of a band has found.
 pub(super) struct Verification {
@@ -35,31 +35,12 @@ pub(super) struct Verification {
 struct Walk<'a> {
     core: &'a Rc<Core>,
     band: &'a Rc<BandState>,
-    pace: Option<&'a dyn Pace>,
     rows: Rows,
     found: Verification,
 }
 
-/// A batch of reads that a [`Pace`] has admitted. It ends when dropped, so a cancelled scrub frees its slot.
-struct Step<'a> {
-    started: Option<(&'a dyn Pace, Timestamp)>,
-    bytes: u64,
-}
-
-impl Drop for Step<'_> {
-    fn drop(&mut self) {
-        if let Some((pace, started)) = self.started {
-            pace.end_step(started, self.bytes);
-        }
-    }
-}
-
 /// Verifies every stripe of `band` that is closed at the call.
-pub(super) async fn verify_band(
-    core: &Rc<Core>,
-    band: &Rc<BandState>,
-    pace: Option<&dyn Pace>,
-) -> Result<Verification, VolumeError> {
+pub(super) async fn verify_band(core: &Rc<Core>, band: &Rc<BandState>) -> Result<Verification, VolumeError> {
     let (is_closed, closed_through) = (band.is_closed(), core.write.closed_through());
     let window = band.band.borrow().window_rows;
     // In a band that takes appends, no stripe starts more than a window after the end of the one before.
@@ -71,7 +52,6 @@ pub(super) async fn verify_band(
     let mut walk = Walk {
         core,
         band,
-        pace,
         rows: Rows::new(band),
         found: Verification {
             incomplete: Vec::new(),
@@ -111,13 +91,7 @@ impl Walk<'_> {
     async fn read_through(&mut self, row: u32) -> Result<(), VolumeError> {
         while self.rows.end() <= row {
             self.core.check_serving()?;
-            let mut step = Step {
-                started: None,
-                bytes: 0,
-            };
-            if let Some(pace) = self.pace {
-                step.started = Some((pace, pace.start_step().await));
-            }
+            let mut step = background::step(self.core).await;
             step.bytes = self.rows.read_batch(self.core, self.band).await;
             self.found.read_bytes += step.bytes;
         }

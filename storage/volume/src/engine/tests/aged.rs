@@ -7,7 +7,7 @@ use weft_proto::compression::Compression;
 use weft_proto::id::SnapshotId;
 
 use super::*;
-use crate::engine::compaction::{self, Pace};
+use crate::engine::compaction::{self, Credit};
 use crate::map::MapSettings;
 use crate::settings::GarbageMax;
 
@@ -53,7 +53,7 @@ impl Fixture {
         let before = executed();
         (0..blocks).step_by(32).for_each(|lba| self.check(lba, 32));
         let reads = executed() - before;
-        self.world.run_for(Duration::from_secs(2)).unwrap();
+        self.world.run_for(Duration::from_secs(3)).unwrap();
         reads.div_ceil(blocks / 32)
     }
 
@@ -82,7 +82,11 @@ fn a_half_dead_band_is_relocated_with_a_read_for_ten_blocks() {
     let before = fixture.engine.stats();
     fixture.run(async move {
         for band in &bands {
-            assert!(compaction::relocate_band(&core, band, Pace::Full).await.unwrap());
+            assert!(
+                compaction::relocate_band(&core, band, Credit::NONE)
+                    .await
+                    .unwrap()
+            );
         }
     });
     let after = fixture.engine.stats();
@@ -218,7 +222,38 @@ fn rewrites_wait_for_drives_and_space_and_keep_to_their_budget() {
     fixture.engine.set_low_on_space(false);
     assert_eq!(rewritten(&fixture), 4096);
     fixture.scatter(4096, |lba| lba + 2);
-    assert_eq!(rewritten(&fixture), 4096, "the volume's size in a day");
+    assert_eq!(rewritten(&fixture), 4096, "all the data once");
     (0..24 * 12).for_each(|_| fixture.world.run_for(Duration::from_mins(5)).unwrap());
-    assert_eq!(rewritten(&fixture), 8192);
+    assert_eq!(rewritten(&fixture), 4096 + 1024, "a quarter in a day");
+}
+
+#[test]
+fn the_overwritten_blocks_of_a_regular_scan_are_put_in_order_before_the_next_scan() {
+    let mut fixture = rewriting(Compression::Off);
+    let rewritten = |fixture: &Fixture| fixture.engine.stats().defragmented_blocks;
+    fixture.scatter(4096, |lba| lba + 1);
+    (0..2).for_each(|_| _ = fixture.read_in_order(4096));
+    assert_eq!(rewritten(&fixture), 4096);
+    (0..24 * 12).for_each(|_| fixture.world.run_for(Duration::from_mins(5)).unwrap());
+    (0..7).for_each(|_| fixture.write_at_random(4096, 128));
+    assert_eq!(rewritten(&fixture), 4096, "the host is busy");
+    fixture.world.run_for(Duration::from_secs(10)).unwrap();
+    let copies = rewritten(&fixture) - 4096;
+    assert!((600..1000).contains(&copies), "{copies} copies for 896 writes");
+    let reads = fixture.read_in_order(4096);
+    assert!(reads <= 4, "{reads} drive reads for 128 KiB");
+    assert_eq!(rewritten(&fixture), 4096 + copies);
+    fixture.check_all();
+}
+
+#[test]
+fn a_host_that_never_rests_gets_order_after_its_third_scan() {
+    let mut fixture = rewriting(Compression::Off);
+    fixture.scatter(4096, |lba| lba + 1);
+    let after_scan = || {
+        (0..4096).step_by(32).for_each(|lba| fixture.check(lba, 32));
+        fixture.engine.stats().defragmented_blocks > 0
+    };
+    let [first, second, _, fourth] = [(); 4].map(|()| after_scan());
+    assert_eq!([first, second, fourth], [false, false, true]);
 }

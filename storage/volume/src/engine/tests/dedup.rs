@@ -11,24 +11,13 @@ use weft_proto::id::SnapshotId;
 use super::*;
 use crate::dedup::{BlockPage, Blocks, Duty, Outcome, Pass, StoreSnapshot, Version};
 use crate::map::Changes;
-use crate::seams::{Base, Pace, Timestamp};
+use crate::seams::Base;
 
 const STORE: VolumeId = VolumeId(8);
 const GEOMETRY: Geometry = Geometry { k: 2, m: 1 };
 
-struct Unpaced;
-
-impl Pace for Unpaced {
-    fn start_step(&self) -> LocalBoxFuture<'_, Timestamp> {
-        std::future::ready(Timestamp(0)).boxed_local()
-    }
-
-    fn end_step(&self, _: Timestamp, _: u64) {}
-}
-
 /// Without memory, every sort goes through the store, and every page of changes is a pass over the map.
 const DUTY: Duty<'static> = Duty {
-    pace: &Unpaced,
     is_wanted: &|| true,
     memory_bytes: 0,
 };

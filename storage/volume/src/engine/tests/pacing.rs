@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use weft_proto::band::ChunkSize;
+use weft_proto::band::{ChunkSize, Tier};
 use weft_proto::space::Pressure;
 
 use super::*;
+use crate::engine::compaction;
+use crate::scheduler::Need;
 
 const GEOMETRY: Geometry = Geometry { k: 4, m: 2 };
 
@@ -126,11 +128,15 @@ fn compaction_in_a_low_pool_gives_way_to_the_hosts_of_a_neighbour() {
             collect_percent: 50,
             ..Pressure::default()
         });
+        let has_no_debt = || compaction::need(&fixture.engine.0, Tier::Capacity) == Need::Normal;
+        fixture.world.run_until(has_no_debt).unwrap();
         let before = fixture.engine.stats().compacted_blocks;
         let step = Duration::from_millis(1);
         for _ in 0..100 {
             if neighbour_is_busy {
-                fixture.owner.seams.env.neighbours().record_command(step);
+                let env = &fixture.owner.seams.env;
+                env.scheduler().note_arrival(env.now(), 4096);
+                env.scheduler().note_completion(env.now(), step);
             }
             fixture.world.run_for(step).unwrap();
         }

@@ -45,7 +45,8 @@ fn bands_that_are_emptied_together_lose_nothing_and_are_freed() {
     // Hosts go on: some of what lives is overwritten before it is looked for, while it is moved, and after.
     let emptied = {
         let (core, bands) = (Rc::clone(&core), bands.clone());
-        let emptied = async move { compaction::relocate_bands(&core, &bands, compaction::Pace::Full).await };
+        let emptied =
+            async move { compaction::relocate_bands(&core, &bands, compaction::Credit::NONE).await };
         fixture.world.start(fixture.owner.incarnation, emptied)
     };
     for round in 0..40 {
@@ -84,7 +85,7 @@ fn what_lives_in_several_bands_is_read_in_few_commands() {
     let bands = sealed_without_pages(&core);
     let before = fixture.engine.stats();
     let emptied =
-        fixture.run(async move { compaction::relocate_bands(&core, &bands, compaction::Pace::Full).await });
+        fixture.run(async move { compaction::relocate_bands(&core, &bands, compaction::Credit::NONE).await });
     assert!(emptied.expect("drives answer"));
     let after = fixture.engine.stats();
     let moved = after.compacted_blocks - before.compacted_blocks;
@@ -114,7 +115,7 @@ fn damage_that_only_a_relocation_meets_is_reported() {
         }
         let emptied = {
             let core = Rc::clone(&core);
-            async move { compaction::relocate_bands(&core, &bands, compaction::Pace::Full).await }
+            async move { compaction::relocate_bands(&core, &bands, compaction::Credit::NONE).await }
         };
         assert!(fixture.run(emptied).unwrap());
         let stats = fixture.engine.stats();

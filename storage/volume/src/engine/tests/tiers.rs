@@ -359,8 +359,8 @@ fn a_chunk_of_a_gibibyte_is_written_recovered_scanned_rebuilt_and_relocated_beyo
     let core = Rc::clone(&fixture.engine.0);
     let band = core.band(band.id).unwrap();
     let is_emptied = fixture.run(async move {
-        let pace = crate::engine::compaction::Pace::Full;
-        crate::engine::compaction::relocate_band(&core, &band, pace)
+        let credit = crate::engine::compaction::Credit::NONE;
+        crate::engine::compaction::relocate_band(&core, &band, credit)
             .await
             .unwrap()
             && core.map().residents(&[band.id].into()).await.unwrap().is_some()

@@ -178,7 +178,7 @@ fn compaction_stops_the_engine_at_an_unknown_version_and_frees_nothing() {
     fixture.replace(&headers, |header| header.in_version(FUTURE_VERSION));
     let core = Rc::clone(&fixture.engine.0);
     let relocated = fixture.run(async move {
-        compaction::relocate_band(&core, &core.band(band.id).unwrap(), compaction::Pace::Full).await
+        compaction::relocate_band(&core, &core.band(band.id).unwrap(), compaction::Credit::NONE).await
     });
     let error = relocated.unwrap_err();
     assert_eq!(fixture.write(0, &[7]), Err(BlockError::NotReady));

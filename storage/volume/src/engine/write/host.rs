@@ -42,7 +42,7 @@ fn count_write(core: &Core, user_bytes: u64, arrived: Timestamp, now: Timestamp)
     let latency = now.since(arrived);
     if user_bytes > 0 {
         counters.writes.record(latency);
-        core.neighbours.record_command(latency);
+        core.scheduler.note_completion(now, latency);
     } else {
         counters.zeroes.record(latency);
     }
@@ -62,6 +62,9 @@ where
         return Io::ready(Ok(()));
     }
     let arrived = core.deps.env.recent();
+    if user_bytes > 0 {
+        core.scheduler.note_arrival(arrived, user_bytes);
+    }
     core.write.group_commit.arrived();
     let op = Op::new(parts.len());
     let is_prepared_later = preparation::takes(core, parts.len());

@@ -20,10 +20,10 @@ use weft_proto::units::BLOCK_BYTES;
 
 use super::append::Plan;
 use super::encoding::{Encoding, Shard};
-use super::packing;
 use super::shard_writes::{ShardCompletion, ShardWrites};
 use super::stream::Stream;
-use super::work::{Abandoned, BlockWork, Target, Work, ZeroWork};
+use super::work::{Abandoned, BlockWork, Delivery, Target, Work, ZeroWork};
+use super::{packing, yielding};
 use crate::band::{BandState, Reservation};
 use crate::engine::compaction::LiveBlock;
 use crate::engine::shared::{Core, State};
@@ -75,6 +75,13 @@ pub(super) fn send_stripe(
     };
     let (stripe, encoding) = form_stripe(core, stream.purpose, band, skipped, (w, d), (blocks, zeroes));
     stream.in_flight.set(stream.in_flight.get() + 1);
+    if stream.purpose == BandPurpose::Internal && stripe.delivery() != Delivery::Direct {
+        return Some(PooledFuture::new(yielding::write(
+            Rc::clone(core),
+            stripe,
+            encoding,
+        )));
+    }
     let mut writes = ShardWrites::with_capacity(usize::from(w + band.geometry.m));
     send_shards(core, &stripe, encoding.data(), &mut writes);
 
@@ -207,7 +214,7 @@ fn traffic_kind(core: &Core, work: &BlockWork) -> SentBytes {
 }
 
 /// Submits the writes of `shards`.
-fn send_shards(core: &Core, stripe: &InFlightStripe, shards: &[Shard], writes: &mut ShardWrites) {
+pub(super) fn send_shards(core: &Core, stripe: &InFlightStripe, shards: &[Shard], writes: &mut ShardWrites) {
     for Shard { column, buffers, .. } in shards {
         writes.submit(core, &stripe.band, *column, stripe.reservation.row, buffers);
     }
@@ -242,19 +249,37 @@ async fn await_stripe_data_first(
 
 async fn await_stripe(core: Rc<Core>, stripe: InFlightStripe, mut writes: ShardWrites) {
     let outcome = await_writes(&core, &stripe, &mut writes).await;
+    finish_stripe(&core, stripe, writes, &outcome);
+}
+
+/// Does [`finish_stripes`] for a stripe of [`send_stripe`].
+#[inline]
+pub(super) fn finish_stripe(core: &Rc<Core>, stripe: InFlightStripe, writes: ShardWrites, outcome: &Outcome) {
     core.write
         .stream(stripe.purpose)
         .in_flight
         .update(|count| count - 1);
-    finish_stripes(&core, [stripe], writes, &outcome);
+    finish_stripes(core, [stripe], writes, outcome);
 }
 
 /// The result of the writes of a stripe, or of a segment.
 pub(super) struct Outcome {
-    is_complete: bool,
-    started: Timestamp,
+    pub(super) is_complete: bool,
+    /// When the writes started, or `None` if their time says nothing of the drives.
+    started: Option<Timestamp>,
     /// The latency of each write, if the writes were timed.
     latencies: Option<List<(DriveId, Duration)>>,
+}
+
+impl Outcome {
+    /// Returns the result of writes that have yielded to other commands.
+    pub(super) fn untimed(is_complete: bool) -> Self {
+        Self {
+            is_complete,
+            started: None,
+            latencies: None,
+        }
+    }
 }
 
 /// Completes or abandons `stripes`, which were written together. `writes` holds their shard writes that are still in flight.
@@ -273,12 +298,10 @@ pub(super) fn finish_stripes(
         stripes.for_each(|stripe| stripe.fail());
     } else if outcome.is_complete {
         stripes.for_each(|stripe| complete_stripe(core, stripe));
-        let latency = core.write.completed_at.get().since(outcome.started);
-        health::sample_stripe(
-            core,
-            latency,
-            outcome.latencies.as_ref().map_or(&[], |list| &list[..]),
-        );
+        if let Some(started) = outcome.started {
+            let latencies = outcome.latencies.as_ref().map_or(&[][..], |list| &list[..]);
+            health::sample_stripe(core, core.write.completed_at.get().since(started), latencies);
+        }
     } else {
         // In reverse order, because each stripe puts its parts at the front of the queue.
         stripes.rev().for_each(|stripe| abandon_stripe(core, stripe));
@@ -354,7 +377,7 @@ pub(super) async fn await_writes(
     };
     Outcome {
         is_complete,
-        started,
+        started: Some(started),
         latencies,
     }
 }
@@ -553,6 +576,17 @@ impl InFlightStripe {
 
     pub(super) fn number(&self) -> StripeNumber {
         self.number
+    }
+
+    /// Returns how the stripe may go to its drives: as its most urgent part. Zones need their writes in order, and rotating
+    /// drives would take too long one after the other.
+    pub(super) fn delivery(&self) -> Delivery {
+        let parts = self.blocks.iter().map(BlockWork::delivery);
+        match parts.min() {
+            Some(_) if !self.zeroes.is_empty() || self.band.is_zoned() => Delivery::Direct,
+            Some(delivery) if self.band.has_hdd.get() => delivery.min(Delivery::Yielding),
+            delivery => delivery.unwrap_or(Delivery::Direct),
+        }
     }
 
     fn fail(&self) {

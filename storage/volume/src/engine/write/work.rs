@@ -18,6 +18,17 @@ use crate::entry::MapEntry;
 /// Blocks from which a host write may bypass the fast tier: 128 KiB, the largest command of many hosts.
 const LARGE_PARTS: usize = 32;
 
+/// How the stripes that hold only an operation's blocks go to their drives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Delivery {
+    /// Like the stripes of hosts.
+    Direct,
+    /// As background commands.
+    Yielding,
+    /// As background commands, of which each waits for the one before.
+    ShardByShard,
+}
+
 /// An operation of a host, recovery or compaction. It completes once all its parts are durable and in the map.
 pub(crate) struct Op {
     remaining: Cell<usize>,
@@ -29,6 +40,7 @@ pub(crate) struct Op {
     is_flushed: Cell<bool>,
     /// A part is in a stripe, and so may be on the drives.
     is_sent: Cell<bool>,
+    pub(crate) delivery: Cell<Delivery>,
     reply: Oneshot<Result<(), BlockError>>,
 }
 
@@ -41,6 +53,7 @@ impl Op {
             is_large: parts >= LARGE_PARTS,
             is_flushed: Cell::new(false),
             is_sent: Cell::new(false),
+            delivery: Cell::new(Delivery::Direct),
             reply: Oneshot::default(),
         });
         if parts == 0 {
@@ -190,6 +203,16 @@ pub(crate) struct BlockWork {
     pub(crate) target: Target,
     /// Abandoned stripes that held the block. Usually empty.
     pub(crate) abandoned_in: Vec<Rc<Abandoned>>,
+}
+
+impl BlockWork {
+    /// Returns how the block may go to the drives. A block of an abandoned stripe keeps that stripe open, and so is urgent.
+    pub(super) fn delivery(&self) -> Delivery {
+        match &self.target {
+            Target::Copy(live) if self.abandoned_in.is_empty() => live.copy.delivery(),
+            _ => Delivery::Direct,
+        }
+    }
 }
 
 /// A range to be zeroed.

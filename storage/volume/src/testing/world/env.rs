@@ -12,7 +12,7 @@ use weft_buffer::PooledFuture;
 use weft_proto::id::IncarnationId;
 
 use super::World;
-use crate::neighbours::Neighbours;
+use crate::scheduler::Scheduler;
 use crate::seams::{Env, Timestamp};
 use crate::testing::lossy::{LossyReceiver, lossy_channel};
 use crate::testing::rng::Rng;
@@ -40,12 +40,12 @@ impl World {
 pub struct SimEnv {
     pub(super) world: Weak<World>,
     pub(super) incarnation: IncarnationId,
-    pub(super) neighbours: Rc<Neighbours>,
+    pub(super) scheduler: Rc<Scheduler>,
 }
 
 impl Env for SimEnv {
-    fn neighbours(&self) -> Rc<Neighbours> {
-        Rc::clone(&self.neighbours)
+    fn scheduler(&self) -> Rc<Scheduler> {
+        Rc::clone(&self.scheduler)
     }
 
     fn now(&self) -> Timestamp {

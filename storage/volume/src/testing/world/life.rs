@@ -90,7 +90,7 @@ impl World {
     #[must_use]
     pub fn env(&self, incarnation: IncarnationId) -> Rc<SimEnv> {
         Rc::new(SimEnv {
-            neighbours: Rc::default(),
+            scheduler: Rc::default(),
             world: self.this.clone(),
             incarnation,
         })
