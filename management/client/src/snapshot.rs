@@ -176,7 +176,7 @@ impl Client {
         name: &str,
     ) -> Result<Vec<SnapshotInfo>> {
         validate::name("snapshot name", name)?;
-        let map = self.map_of(&scope_of(volumes)).await?;
+        let map = self.map_of(&scope_of(volumes).with_only_snapshot(name)).await?;
         let ids = volumes
             .iter()
             .map(|volume| Ok(volume_named(&map, volume.as_ref())?.id));
@@ -196,7 +196,7 @@ impl Client {
         delete: impl Fn(VolumeId, SnapshotId) -> Command,
     ) -> Result<Vec<(SnapshotId, SnapshotInfo)>> {
         let started = Instant::now();
-        let scope = Scope::of(ids.iter().copied());
+        let scope = Scope::of(ids.iter().copied()).with_only_snapshot(name);
         loop {
             let uuids: BTreeMap<VolumeId, [u8; 16]> = ids.iter().map(|id| (*id, rand::random())).collect();
             let new = NewSnapshot {
@@ -286,7 +286,12 @@ impl Client {
     /// `Refused` if the snapshot has clones or holds, or if it has hosts or is a point of a replication and
     /// `force` is not set.
     pub async fn delete_snapshot(&self, volume: &str, name: &str, force: bool) -> Result<SnapshotInfo> {
-        let map = self.map_of(&Scope::named(volume).and_clones()).await?;
+        let scope = Scope::named(volume).and_clones();
+        let mut map = self.map_of(&scope.clone().with_only_snapshot(name)).await?;
+        if volume_named(&map, volume)?.services.snapshots.is_empty() {
+            // The error names the volume's other snapshots.
+            map = self.map_of(&scope).await?;
+        }
         let found = volume_named(&map, volume)?;
         let (id, snapshot) = snapshot_named(found, name)?;
         let hosts = Vec::from_iter(snapshot.allowed_hosts.iter().map(ToString::to_string));
