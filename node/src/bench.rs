@@ -48,6 +48,7 @@ fn stage(stage: BenchStage) -> Option<Stage> {
         BenchStage::Volume => return None,
         BenchStage::Agents => Stage::Agents,
         BenchStage::Steady => Stage::Steady,
+        BenchStage::Background => Stage::Background,
         BenchStage::Tiers => Stage::Tiers,
         BenchStage::Threads => Stage::Threads,
         BenchStage::Scale => Stage::Scale,

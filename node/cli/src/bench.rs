@@ -26,7 +26,7 @@ pub struct BenchArgs {
     /// Measure for a shorter time: about a minute for all stages, with wider confidence intervals.
     #[arg(long)]
     pub quick: bool,
-    /// Compare with another `weft` binary instead of the baselines, in interleaved runs. Of the stages, only `agents` and `steady` can.
+    /// Compare with another `weft` binary instead of the baselines, in interleaved runs. Of the stages, only `agents`, `steady` and `background` can.
     #[arg(long, value_name = "BINARY")]
     pub against: Option<PathBuf>,
 }
@@ -34,9 +34,16 @@ pub struct BenchArgs {
 impl BenchArgs {
     /// Returns what is wrong with the arguments together, if anything is.
     pub(crate) fn conflict(&self) -> Option<&'static str> {
-        let compares = |stage| matches!(stage, BenchStage::Agents | BenchStage::Steady);
+        let compares = |stage| {
+            matches!(
+                stage,
+                BenchStage::Agents | BenchStage::Steady | BenchStage::Background
+            )
+        };
         if self.against.is_some() && !self.stage.is_none_or(compares) {
-            return Some("--against cannot be used with a stage other than `agents` or `steady`");
+            return Some(
+                "--against cannot be used with a stage other than `agents`, `steady` or `background`",
+            );
         }
         (self.volume.is_some() && self.stage != Some(BenchStage::Volume))
             .then_some("only `weft bench volume` takes the name of a volume")
@@ -91,6 +98,8 @@ pub enum BenchStage {
     Adapter,
     /// Six whole agents with aged volumes, at 75 % of the stated capacity: the figures that count. Takes up to 20 minutes, and runs only by name.
     Steady,
+    /// The last part of `steady` by itself: hosts beside compaction, scrub, an export and a rebuild, and a nightly scan. This stage runs only by name.
+    Background,
     /// A volume with a fast tier before QLC or HDDs, on model drives in simulated time. This stage runs only by name.
     Tiers,
     /// Calls on one volume among 2,000, by command, REST and CSI. This stage runs only by name.

@@ -102,6 +102,7 @@ pub fn run(node: &Node, args: &Options) -> u8 {
         run_on_new_thread("against", &mut errors, || match args.stage {
             Some(Stage::Agents) => agents::run(node, Some(binary), &plan, &mut output),
             Some(Stage::Steady) => steady::run(node, Some(binary), &plan, &mut output),
+            Some(Stage::Background) => steady::background::run(node, Some(binary), &plan, &mut output),
             _ => against::run(node, binary, &plan, &mut output),
         });
     } else {

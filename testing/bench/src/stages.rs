@@ -60,6 +60,8 @@ pub enum Stage {
     Scale,
     /// Six whole agents with aged volumes, at 75 % of the stated capacity. It runs only by name.
     Steady,
+    /// The part of `Steady` that measures hosts beside background work. It runs only by name.
+    Background,
     /// A volume with a fast tier, on model drives. It runs only by name.
     Tiers,
     /// Calls on one volume among many, by command, REST and CSI. It runs only by name.
@@ -102,6 +104,7 @@ impl Stage {
             Self::Threads => threads::run(node, plan, output),
             Self::Scale => scale::run(plan, output),
             Self::Steady => steady::run(node, None, plan, output),
+            Self::Background => steady::background::run(node, None, plan, output),
             Self::Tiers => tiers::run(plan, output),
             Self::Calls => calls::run(node, plan, output),
             Self::Idle => idle::run(node, plan, output),

@@ -267,7 +267,12 @@ impl Host {
 
     /// Sends as many commands of `workload` as its area has room for. A sequential one visits each location once.
     pub(crate) fn run_once(&mut self, workload: &Workload) -> anyhow::Result<Window> {
-        self.commands_left = workload.area.1 / u64::from(workload.blocks);
+        self.run_commands(workload, workload.area.1 / u64::from(workload.blocks))
+    }
+
+    /// Sends `count` commands of `workload`.
+    pub(crate) fn run_commands(&mut self, workload: &Workload, count: u64) -> anyhow::Result<Window> {
+        self.commands_left = count;
         let window = self.run(workload, Duration::from_hours(1));
         self.commands_left = u64::MAX;
         window

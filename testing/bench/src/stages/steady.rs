@@ -1,9 +1,10 @@
 //! `weft bench steady`: whole agents at 75 % of their stated capacity, after random overwrites, with one volume, with
-//! eight, and with the 24 volumes of a hyperconverged server.
+//! eight, and with the 24 volumes of a hyperconverged server. The rows of [`background`] follow.
 //!
 //! An aged cluster compacts after its load has ended. So only one cluster exists at a time, also with `--against`, and the
 //! windows of a row's two sides are not interleaved. Most rows are counts, which that does not affect.
 
+pub(crate) mod background;
 mod clones;
 mod figures;
 mod server;
@@ -72,7 +73,7 @@ pub(crate) fn run(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let binary = std::env::current_exe()?;
-    let drive_bytes = (DRIVE_BYTES * plan.scale).max(DRIVE_BYTES_MIN);
+    let drive_bytes = drive_bytes(plan);
     for (volumes, label) in [(1, "1 volume"), (8, "8 volumes"), (server::VOLUMES, "24 volumes")] {
         let measure = if volumes == server::VOLUMES {
             server::measure
@@ -84,6 +85,7 @@ pub(crate) fn run(
             drive_bytes,
             volumes,
             cache_mib: None,
+            erasure_code: None,
             sizes: None,
         };
         let (own, sizes) = measure(node, spec, plan)?;
@@ -108,29 +110,40 @@ pub(crate) fn run(
             std::env::temp_dir().display()
         ));
     }
-    Ok(())
+    background::run(node, against, plan, output)
+}
+
+fn drive_bytes(plan: &Plan) -> u64 {
+    (DRIVE_BYTES * plan.scale).max(DRIVE_BYTES_MIN)
+}
+
+fn describe_baseline(has_other: bool) -> &'static str {
+    if has_other { "the other program" } else { "none" }
 }
 
 fn report(own: Figures, mut other: Option<Figures>, label: &str, output: &mut Output) {
-    let baseline_description = if other.is_some() {
-        "the other program"
-    } else {
-        "none"
-    };
     for (figure, subjects) in own {
         let (name, unit, goal) = describe(figure);
         let baselines = other.as_mut().and_then(|other| other.remove(&figure));
-        let is_absolute = |goal: &Goal| matches!(goal, Goal::ValueAtLeast(_) | Goal::ValueAtMost(_));
         let heading = Heading {
             stage: "steady",
             workload: format!("{name}, {label}"),
             unit,
-            baseline_description,
-            goal: goal.filter(|goal| baselines.is_some() || is_absolute(goal)),
+            baseline_description: describe_baseline(other.is_some()),
+            goal,
             processes: NODES as u32 + 1,
             drive_kind: "file",
         };
-        let baselines = baselines.unwrap_or_else(|| vec![Window::none(); subjects.len()]);
-        output.row(Row::new(heading, &Paired { baselines, subjects }).judged_by_median());
+        output.row(row(heading, subjects, baselines));
     }
+}
+
+/// Builds a row. A goal for the ratio applies only with the `baselines` of another program.
+fn row(mut heading: Heading, subjects: Vec<Window>, baselines: Option<Vec<Window>>) -> Row {
+    let is_absolute = |goal: &Goal| matches!(goal, Goal::ValueAtLeast(_) | Goal::ValueAtMost(_));
+    heading.goal = heading
+        .goal
+        .filter(|goal| baselines.is_some() || is_absolute(goal));
+    let baselines = baselines.unwrap_or_else(|| vec![Window::none(); subjects.len()]);
+    Row::new(heading, &Paired { baselines, subjects }).judged_by_median()
 }

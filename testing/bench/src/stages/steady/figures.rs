@@ -22,12 +22,12 @@ pub(super) const USER_BYTES: &str = "weft_volume_user_bytes_total";
 const RAFT_ENTRIES: &str = "weft_raft_applied_index";
 const USER_READ_BYTES: &str = "weft_volume_user_read_bytes_total";
 
-const DEEP_WRITES: Standard = Standard::new(0, 4, 128);
+pub(super) const DEEP_WRITES: Standard = Standard::new(0, 4, 128);
 const DEEP_READS: Standard = Standard::new(100, 4, 128);
-const SHALLOW_WRITES: Standard = Standard::new(0, 4, 1);
-const SHALLOW_READS: Standard = Standard::new(100, 4, 1);
+pub(super) const SHALLOW_WRITES: Standard = Standard::new(0, 4, 1);
+pub(super) const SHALLOW_READS: Standard = Standard::new(100, 4, 1);
 const LARGE_WRITES: Standard = Standard::new(0, 1024, 8);
-const LARGE_READS: Standard = Standard::new(100, 1024, 8);
+pub(super) const LARGE_READS: Standard = Standard::new(100, 1024, 8);
 const SCAN: Standard = Standard::new(100, 128, 16);
 
 /// Windows of a row, each so many times as long as the plan's. A window spans several bands.
@@ -143,7 +143,7 @@ pub(super) fn measure(node: &Node, spec: Spec<'_>, plan: &Plan) -> anyhow::Resul
     Ok((figures, sizes))
 }
 
-fn counted(value: f64) -> Window {
+pub(super) fn counted(value: f64) -> Window {
     Window {
         value,
         ..Window::default()
@@ -320,6 +320,8 @@ impl Run {
     fn scan(&mut self) -> anyhow::Result<()> {
         let bytes = self.cluster.sizes.used / SCAN_DIVISOR;
         self.load(SCAN, bytes, 2 * WINDOWS, [])?;
+        // Ranges that are scanned regularly are put in order while their hosts rest.
+        self.cluster.wait_for_defragmentation()?;
         let (_, [reads, read_bytes]) = self.load(SCAN, bytes, 2, [DRIVE_READS, USER_READ_BYTES])?;
         self.count(Figure::ScanReads, reads * SCAN.bytes() as f64 / read_bytes);
         Ok(())
