@@ -29,6 +29,7 @@ use weft_proto::band::{Band, ChunkAddress, ChunkSize, EpochGrant, RootPointer, R
 use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::{BandId, Epoch, Sequence, StripeNumber};
 use weft_proto::space::Admission;
+use weft_proto::units::Lba;
 
 use crate::band::{BandState, Phase};
 use crate::engine::shared::{Core, State};
@@ -37,8 +38,8 @@ use crate::engine::{Engine, health, write, zones};
 use crate::entry::MapEntry;
 use crate::error::VolumeError;
 use crate::map::{
-    LAYERS_TAG, MapError, ROOT_BLOCKS_MAX, ROOT_INLINE_MAX, Root, RootBand, RootBandState, SAVINGS_TAG,
-    SharedTables,
+    LAYERS_TAG, MapError, PageId, ROOT_BLOCKS_MAX, ROOT_INLINE_MAX, Root, RootBand, RootBandState,
+    SAVINGS_TAG, SharedTables,
 };
 use crate::seams::{DirectoryError, Timestamp};
 use crate::settings::Description;
@@ -83,6 +84,8 @@ pub(crate) struct CheckpointState {
     may_share_tables: Cell<bool>,
     /// The published root's table blocks, if the next root may share them.
     shared_tables: Cell<Option<SharedTables>>,
+    /// The next root to be captured shares no table block.
+    renews_tables: Cell<bool>,
     description: RefCell<Option<Description>>,
     /// The published root lacks the latest description or size.
     is_due: Cell<bool>,
@@ -108,6 +111,7 @@ impl CheckpointState {
             tables_from: Cell::new(0),
             may_share_tables: Cell::new(false),
             shared_tables: Cell::new(None),
+            renews_tables: Cell::new(false),
             description: RefCell::new(None),
             is_due: Cell::new(false),
             is_requested: Cell::new(false),
@@ -140,11 +144,6 @@ impl CheckpointState {
         self.root.get().1
     }
 
-    /// Returns the first run number of the published root's table blocks.
-    pub(crate) fn first_table_run(&self) -> u32 {
-        self.tables_from.get()
-    }
-
     /// Records a zero record that is queued. No later zero record is dropped until this one is visible.
     pub(crate) fn zero_record_queued(&self, sequence: Sequence) {
         self.zeroes_pending.borrow_mut().insert(sequence);
@@ -164,6 +163,18 @@ impl Engine {
     pub fn share_root_tables(&self) {
         self.0.checkpoint.may_share_tables.set(true);
     }
+}
+
+/// Publishes a root that depends on no table block of an earlier one.
+pub(crate) async fn renew_root(core: &Rc<Core>) -> Result<(), VolumeError> {
+    core.checkpoint.renews_tables.set(true);
+    run(core, Purpose::Ordinary).await.map(drop)
+}
+
+/// Whether `lba` is that of a table block of the published root, or of a later root. `None` if it is no table block.
+pub(crate) fn is_table_in_use(core: &Core, lba: Lba) -> Option<bool> {
+    let table = PageId::from_lba(lba).filter(|page| page.is_table())?;
+    Some(table.run >= core.checkpoint.tables_from.get())
 }
 
 /// Has a root published soon, without waiting for the log budget.
@@ -386,7 +397,8 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
         Default::default()
     };
     let tables_from = map.next_run_number();
-    let former = core.checkpoint.shared_tables.take();
+    let renews = core.checkpoint.renews_tables.take();
+    let former = core.checkpoint.shared_tables.take().filter(|_| !renews);
     let (blocks, tables) = if purpose == Purpose::Ordinary && core.checkpoint.may_share_tables.get() {
         let former = former.filter(|tables| tables.places().iter().all(|place| has_all_shards(core, place)));
         root.write_shared(&map, former).await?

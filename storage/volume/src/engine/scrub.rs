@@ -18,7 +18,6 @@ use weft_block::reply::Oneshot;
 use weft_proto::id::{BandId, DriveId, StripeNumber};
 
 use crate::band::BandState;
-use crate::engine::checkpoint::Purpose;
 use crate::engine::rebuild::rebuild_column;
 use crate::engine::shared::Core;
 use crate::engine::{background, checkpoint, compaction};
@@ -135,7 +134,7 @@ async fn repair(core: &Rc<Core>, band: &Rc<BandState>, mut findings: Findings) -
     // A new root replaces a damaged one, names the new chunks, and ends the need to replay an incomplete stripe.
     core.check_serving()?;
     let closed_through = core.write.closed_through();
-    checkpoint::run(core, Purpose::Ordinary).await?;
+    checkpoint::renew_root(core).await?;
     core.scrub.checkpointed.set(Some(closed_through));
     let mut shards = 0;
     for stripe in &findings.damaged {

@@ -16,11 +16,11 @@ use weft_proto::units::BLOCK_BYTES;
 use crate::band::BandState;
 use crate::engine::read::ScannedStripe;
 use crate::engine::shared::Core;
-use crate::engine::{health, read};
+use crate::engine::{checkpoint, health, read};
 use crate::error::VolumeError;
 use crate::format::checksum::payload_crc;
 use crate::format::header::{HeaderTemplate, ShardPart, StripeHeader};
-use crate::map::{HOST_LBA_END, Mapping, PageId, PageState, is_map_lba};
+use crate::map::{HOST_LBA_END, Mapping, PageState, is_map_lba};
 
 /// The result of reading one column's shard.
 enum SourceShard {
@@ -160,13 +160,12 @@ async fn is_referred_to(core: &Core, found: &ScannedStripe) -> Result<bool, Volu
     {
         return Ok(true);
     }
-    let tables_from = core.checkpoint.first_table_run();
     for (index, record) in header.blocks.iter().enumerate() {
         let Some(location) = found.entry(index) else {
             continue;
         };
-        let referred = if let Some(table) = PageId::from_lba(record.lba).filter(|page| page.is_table()) {
-            table.run >= tables_from
+        let referred = if let Some(is_in_use) = checkpoint::is_table_in_use(core, record.lba) {
+            is_in_use
         } else if is_map_lba(record.lba) {
             core.map().page_state(record.lba, &location).await? != PageState::Dead
         } else if record.lba < HOST_LBA_END {

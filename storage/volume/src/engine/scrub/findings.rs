@@ -12,7 +12,7 @@ use weft_proto::units::Lba;
 use super::verify::{Verification, verify_band};
 use crate::band::BandState;
 use crate::engine::shared::Core;
-use crate::engine::{compaction, lease, read};
+use crate::engine::{checkpoint, compaction, lease, read};
 use crate::entry::{ColumnSet, MapEntry};
 use crate::error::VolumeError;
 use crate::map::{HOST_LBA_END, PageState, is_map_lba};
@@ -136,7 +136,9 @@ impl DamagedStripe {
         }
         let mut usage = Usage::Unused;
         for (lba, location) in &self.blocks {
-            if is_map_lba(*lba) {
+            if checkpoint::is_table_in_use(core, *lba) == Some(true) {
+                return Ok(Usage::InUse);
+            } else if is_map_lba(*lba) {
                 match core.map().page_state(*lba, location).await? {
                     PageState::Live(_) => return Ok(Usage::InUse),
                     PageState::Pending => usage = Usage::Unknown,

@@ -70,6 +70,28 @@ fn table_blocks_are_no_hole_while_their_root_is_published() {
 }
 
 #[test]
+fn a_scrub_replaces_a_damaged_table_block_that_roots_share() {
+    let mut fixture = Fixture::with(3, 64, Geometry { k: 2, m: 1 }, 32 * MIB, mib1());
+    fixture.engine.share_root_tables();
+    fixture.write(0, &[1; 64]).unwrap();
+    publish_root(&fixture, 8);
+    let root = fixture.engine.0.checkpoint.published_root().unwrap();
+    let tables = table_stripe(&fixture, root.band).header;
+    let band = fixture.band(root.band);
+    let damage = |fixture: &Fixture, column: usize| {
+        let chunk = band.columns[column];
+        let payload = u64::from(chunk.offset_mib) * 256 + u64::from(tables.row) + 1;
+        fixture.world.drive(chunk.drive).flip_bit(payload, 5);
+    };
+    damage(&fixture, 0);
+    let scrubbed = fixture.scrub_all();
+    assert_eq!((scrubbed.damaged.len(), scrubbed.repaired), (1, 1));
+    (1..3).for_each(|column| damage(&fixture, column));
+    fixture.fail_over();
+    fixture.check_all();
+}
+
+#[test]
 fn a_snapshot_costs_no_more_among_many_and_all_survive_a_failover() {
     let mut fixture = Fixture::with(4, 64, Geometry { k: 2, m: 1 }, 32 * MIB, mib1());
     fixture.engine.share_root_tables();
