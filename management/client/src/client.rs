@@ -14,6 +14,9 @@ use crate::IN_NO_CLUSTER;
 use crate::agent::Link;
 use crate::{Error, ErrorKind, Result, events, poll_interval, refusal, validate};
 
+/// The longest pause between two polls of a scoped map. Such a poll costs the leader little, and hosts may wait for the caller.
+const SCOPED_POLL_MAX: Duration = Duration::from_millis(50);
+
 /// Default for [`Client::with_timeout`].
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -270,7 +273,8 @@ impl Client {
             if holds || start.elapsed() > self.timeout {
                 return Ok((holds, map));
             }
-            tokio::time::sleep(poll_interval(start.elapsed())).await;
+            let pause = poll_interval(start.elapsed());
+            tokio::time::sleep(scope.map_or(pause, |_| pause.min(SCOPED_POLL_MAX))).await;
         }
     }
 
