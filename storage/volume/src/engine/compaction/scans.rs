@@ -43,8 +43,8 @@ const SCANS_MAX: u64 = 4;
 /// After so many scans without an idle moment, a zone is put in order beside its hosts.
 const SCANS_BESIDE_HOSTS: u64 = 3;
 
-/// A volume may rewrite all its data once, and from then on once in so many days.
-const BUDGET_DAYS: u64 = 4;
+/// A volume earns a rewrite of all its data in so many days. It can save up one such rewrite beside that day's share.
+const BUDGET_DAYS: u64 = 2;
 
 /// The regular zones are looked at again once hosts have written their size divided by this.
 const WRITES_DIVISOR: u64 = 32;
@@ -76,8 +76,8 @@ pub(crate) struct Scans {
     zones: RefCell<BTreeMap<u64, Zone>>,
     /// Start and end of the ranges to look at.
     due: RefCell<BTreeMap<u64, u64>>,
-    /// The ranges do not wait for idle hosts.
-    is_overdue: Cell<bool>,
+    /// The same for the ranges that do not wait for idle hosts.
+    overdue: RefCell<BTreeMap<u64, u64>>,
     /// The bytes that hosts had written when all regular zones were last made due.
     written: Cell<u64>,
     /// The day on the engine's clock up to which the counts and the budget have aged.
@@ -110,8 +110,7 @@ pub(crate) fn note_read(core: &Core, start: Lba, mappings: &[Mapping]) {
 fn count_scattered_read(core: &Core, start: u64, end: u64) {
     age(core, core.deps.env.recent());
     let scans = &core.compaction.scans;
-    let (mut zones, mut due) = (scans.zones.borrow_mut(), scans.due.borrow_mut());
-    let before = (due.is_empty(), scans.is_overdue.get());
+    let mut zones = scans.zones.borrow_mut();
     let size = core.size_blocks();
     let zone_blocks = size.div_ceil(ZONES_MAX).next_power_of_two().max(ZONE_BLOCKS_MIN);
     for first in (start / zone_blocks * zone_blocks..end).step_by(zone_blocks as usize) {
@@ -122,13 +121,13 @@ fn count_scattered_read(core: &Core, start: u64, end: u64) {
         zone.read = (zone.read + read).min(SCANS_MAX * zone.blocks);
         zone.read_lately = (zone.read_lately + read).min(zone.read);
         if zone.is_regular() && zone.read_lately >= zone.blocks {
-            due.insert(first, zone_end);
             let is_overdue = zone.read_lately >= SCANS_BESIDE_HOSTS * zone.blocks;
-            scans.is_overdue.update(|was_overdue| was_overdue || is_overdue);
+            let mut ranges = if is_overdue { &scans.overdue } else { &scans.due }.borrow_mut();
+            if ranges.is_empty() {
+                core.compaction.wake();
+            }
+            ranges.insert(first, zone_end);
         }
-    }
-    if before != (due.is_empty(), scans.is_overdue.get()) {
-        core.compaction.wake();
     }
 }
 
@@ -173,7 +172,7 @@ fn has_work(core: &Core) -> bool {
             due.extend(regular.map(|(first, zone)| (*first, first + zone.blocks)));
         }
     }
-    !due.is_empty()
+    !due.is_empty() || !scans.overdue.borrow().is_empty()
 }
 
 fn are_hosts_idle(core: &Core) -> bool {
@@ -192,7 +191,7 @@ fn are_hosts_idle(core: &Core) -> bool {
 
 /// Whether ranges are to be rewritten now.
 pub(super) fn is_rewrite_due(core: &Core) -> bool {
-    has_work(core) && (core.compaction.scans.is_overdue.get() || are_hosts_idle(core))
+    has_work(core) && (!core.compaction.scans.overdue.borrow().is_empty() || are_hosts_idle(core))
 }
 
 /// Returns when to call [`is_rewrite_due`] again, if ranges wait for idle hosts.
@@ -210,7 +209,9 @@ fn are_drives_in_service(core: &Core, mappings: &[Mapping]) -> bool {
 
 /// Takes the next batch of the ranges that are due. It may span adjacent zones.
 fn take_batch(scans: &Scans) -> Option<LbaRange> {
-    let (mut due, mut zones) = (scans.due.borrow_mut(), scans.zones.borrow_mut());
+    let has_overdue = !scans.overdue.borrow().is_empty();
+    let mut due = if has_overdue { &scans.overdue } else { &scans.due }.borrow_mut();
+    let mut zones = scans.zones.borrow_mut();
     let start = *due.first_key_value()?.0;
     let (mut end, limit) = (start, start + BATCH_BLOCKS);
     while end < limit
@@ -235,16 +236,14 @@ fn take_batch(scans: &Scans) -> Option<LbaRange> {
 pub(super) async fn rewrite(core: &Rc<Core>) -> Result<(), VolumeError> {
     let scans = &core.compaction.scans;
     age(core, core.deps.env.now());
-    let budget = data_blocks(core).min(core.size_blocks());
+    let data = data_blocks(core).min(core.size_blocks());
+    let budget = data + data / BUDGET_DAYS;
     for _ in 0..STEP_BLOCKS / BATCH_BLOCKS {
         core.check_serving()?;
         core.deps.env.give_way().await;
         let Some(range) = is_rewrite_due(core).then(|| take_batch(scans)).flatten() else {
             break;
         };
-        if scans.due.borrow().is_empty() {
-            scans.is_overdue.set(false);
-        }
         if scans.spent.get() >= budget {
             continue;
         }

@@ -222,9 +222,9 @@ fn rewrites_wait_for_drives_and_space_and_keep_to_their_budget() {
     fixture.engine.set_low_on_space(false);
     assert_eq!(rewritten(&fixture), 4096);
     fixture.scatter(4096, |lba| lba + 2);
-    assert_eq!(rewritten(&fixture), 4096, "all the data once");
+    assert_eq!(rewritten(&fixture), 4096 + 2048, "a rewrite and a day's share");
     (0..24 * 12).for_each(|_| fixture.world.run_for(Duration::from_mins(5)).unwrap());
-    assert_eq!(rewritten(&fixture), 4096 + 1024, "a quarter in a day");
+    assert_eq!(rewritten(&fixture), 8192, "half in a day");
 }
 
 #[test]

@@ -24,6 +24,9 @@ const READ_BLOCKS_MIN: usize = 4;
 /// The strays are copied once they are the range's blocks divided by this.
 const STRAYS_DIVISOR: usize = 16;
 
+/// All blocks are copied once the strays, or the gaps in the other reads, are the blocks divided by this.
+const DISORDER_DIVISOR: usize = 3;
+
 fn is_packed_nearby(last: &MapEntry, next: &MapEntry) -> bool {
     let is_packed = last.packing.is_compressed() || next.packing.is_compressed();
     is_packed && next.row.abs_diff(last.row) <= PACKED_DISTANCE_ROWS
@@ -53,7 +56,7 @@ pub(super) fn is_scattered(mappings: &[Mapping]) -> bool {
 /// Returns the blocks to copy in order, of those that `mappings` has from `start` on.
 ///
 /// Copies of the strays alone lie together, and one read spans the gaps that they have left among the others. Each such copy
-/// adds a layer, so all blocks are copied once the others take many reads too.
+/// widens the gaps, so all blocks are copied once the others take many reads, or reads that are wasteful.
 pub(super) fn worth_copying(start: Lba, mappings: &[Mapping]) -> Vec<Candidate> {
     let blocks = (start.0..).zip(mappings);
     let blocks = Vec::from_iter(blocks.filter_map(|(lba, mapping)| Some((Lba(lba), mapping.entry()?))));
@@ -83,7 +86,12 @@ pub(super) fn worth_copying(start: Lba, mappings: &[Mapping]) -> Vec<Candidate> 
             .extract_if(.., |read| read.len() < READ_BLOCKS_MIN)
             .flatten(),
     );
-    if strays.len() * 2 > blocks.len() || reads.len() * EXTENT_BLOCKS_MIN > blocks.len() {
+    let pairs = reads.iter().flat_map(|read| read.windows(2));
+    let pairs = pairs.filter(|pair| !is_packed_nearby(&pair[0].1, &pair[1].1));
+    let gap_rows: u32 = pairs.map(|pair| pair[1].1.row - pair[0].1.row - 1).sum();
+    if strays.len().max(gap_rows as usize) * DISORDER_DIVISOR > blocks.len()
+        || reads.len() * EXTENT_BLOCKS_MIN > blocks.len()
+    {
         blocks
     } else if strays.len() * STRAYS_DIVISOR >= blocks.len() {
         strays

@@ -16,6 +16,9 @@ const STILL_WINDOWS: u32 = 15;
 /// The longest wait for work to start. An idle volume starts to compact after 5 s.
 const START_TIMEOUT: Duration = Duration::from_secs(7);
 
+/// An agent may learn this late that the hosts of the cluster have stopped.
+const BUSY_HOSTS_LINGER: Duration = Duration::from_secs(13);
+
 /// A measurement ends when it has so many windows, and the commands that [`Pace`] asks for.
 const WINDOWS: usize = 20;
 
@@ -150,6 +153,9 @@ pub(super) fn measure(
     };
     let name = format!("{label}, no hosts");
     readings.attempt(&name, |readings| {
+        if matches!(work, Work::Scrub | Work::Rebuild) {
+            subject.window(None, BUSY_HOSTS_LINGER)?;
+        }
         let pace = Pace {
             window: pace.window / 2,
             commands: 0,

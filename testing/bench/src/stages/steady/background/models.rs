@@ -101,7 +101,7 @@ impl Working {
         let span = layout.blocks(FILL_PERCENT);
         volume.run(Access::Sequential, span, span, 8)?;
         match work {
-            Work::Compaction => drop(volume.run(Access::Uniform, span, span / 2, 256)?),
+            Work::Compaction => _ = volume.run(Access::Uniform, span, span / 2, 256)?,
             Work::Export => {
                 let engine = engine.clone();
                 volume.block_on(async move {

@@ -21,6 +21,7 @@ pub(super) fn measure(cluster: &mut Aged) -> anyhow::Result<Reading> {
         cluster.part_of_pass(DEEP_WRITES, bytes, 5)?;
         scan(cluster, bytes)?;
     }
+    cluster.wait_for_defragmentation()?;
     cluster.part_of_pass(DEEP_WRITES, bytes, 5)?;
     cluster.wait_for_defragmentation()?;
     Ok(Reading {
