@@ -116,7 +116,8 @@ pub(crate) fn start(mut request: IoRequest, tally: Option<&mut Tally>) -> Execut
     let op = op_of(&command);
     // The list of a Gather Read is no payload.
     let received = if op == Op::Read { 0 } else { total(&request.data) };
-    let background = request.sqe.has_idle_latency().then(Background::begin);
+    let is_for_drive = || admitted(&request).is_ok_and(|access| access.drive().is_some());
+    let background = (request.sqe.has_idle_latency() && is_for_drive()).then(Background::begin);
     let submitted = match command {
         Ok(NvmCommand::GatherRead { extents, gaps }) => start_gather_read(&request, extents, gaps),
         Ok(NvmCommand::Read { range }) => start_read(&request, range),

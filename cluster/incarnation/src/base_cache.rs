@@ -243,8 +243,11 @@ impl Read {
         };
         let (ended, end) = oneshot::channel();
         let end = end.shared();
-        for lba in range.start.0..range.start.0 + range.count {
-            state.fetches.insert(reader.key(lba), end.clone());
+        // A fetch of background work may wait for its turn, and no host must wait for that.
+        if reader.env.scheduler().current().is_none() {
+            for lba in range.start.0..range.start.0 + range.count {
+                state.fetches.insert(reader.key(lba), end.clone());
+            }
         }
         // The source may be a clone on this thread, which uses the cache too.
         drop(state);

@@ -237,7 +237,7 @@ impl Ownership {
             is_healing_urgent: states().any(is_urgent),
         };
         if !scheduler.set_limits(limits).is_healing_urgent && limits.is_healing_urgent {
-            tracing::info!("some data has no failure to spare, so its rebuild does not yield to hosts");
+            tracing::info!("some data has no failure to spare, so its rebuild makes no pauses for hosts");
         }
         let running = states().map(VolumeHealer::tasks_running).sum();
         for _ in running..TASKS_MAX {

@@ -307,7 +307,7 @@ impl Drive {
     pub fn yielding_device(&self) -> Device {
         match self.0.shared.zoned.get() {
             Some(_) => self.device(),
-            None => crate::priority::Yielding::device(self.device()),
+            None => crate::priority::Yielding::device(self.device(), Arc::clone(&self.0.shared.hosts)),
         }
     }
 }

@@ -1,16 +1,18 @@
 //! Lets the commands of hosts overtake those of background work at a drive (`docs/design/scheduler.md`).
 //!
 //! A command is *background* if it starts while its thread has a [`Background`]. An initiator puts that mark into the command,
-//! and a target restores it, so [`Yielding`] sees the mark of every server's commands.
+//! and a target restores it, so a [drive](crate::drive::Drive::yielding_device) sees the mark of every server's commands.
 
 use std::cell::Cell;
 use std::marker::PhantomData;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use weft_buffer::{Bytes, List};
 use weft_proto::units::{Lba, LbaRange};
 
@@ -20,8 +22,11 @@ use crate::{BlockDevice, Device, DeviceInfo, Durability, Io, batch};
 /// A drive yields for this long after a command that was not background.
 const PRESENCE: Duration = Duration::from_millis(100);
 
-/// The longest wait of a background command. It is far below the time after which an engine excludes the drive.
-const HOLD_MAX: Duration = Duration::from_millis(20);
+/// The presence of hosts is renewed once it has aged by this much, so that threads seldom write to the same memory.
+const RENEWAL: Duration = Duration::from_millis(10);
+
+/// The longest wait of a background command at its drive. Whoever times such a command has to allow for it.
+pub const HOLD_MAX: Duration = Duration::from_millis(20);
 
 thread_local! {
     static IS_BACKGROUND: Cell<bool> = const { Cell::new(false) };
@@ -55,22 +60,38 @@ pub fn is_background() -> bool {
     IS_BACKGROUND.get()
 }
 
-/// A drive that executes one background read or write at a time while it has other reads and writes.
+/// Whether a drive has lately had a read or write that was not background, on any thread.
+#[derive(Debug)]
+pub(crate) struct Presence {
+    origin: Instant,
+    /// Nanoseconds after `origin`.
+    until: AtomicU64,
+}
+
+impl Default for Presence {
+    fn default() -> Self {
+        Self {
+            origin: Instant::now(),
+            until: AtomicU64::new(0),
+        }
+    }
+}
+
+/// A drive that executes one background read or write at a time on this thread, while it has other reads and writes.
 ///
 /// A command that waits does not start if its future is dropped.
-pub struct Yielding {
+pub(crate) struct Yielding {
     drive: Device,
-    foreground_at: Cell<Option<Instant>>,
+    hosts: Arc<Presence>,
     slot: Arc<Semaphore>,
 }
 
 impl Yielding {
     /// Wraps `drive`, which must accept writes in any order.
-    #[must_use]
-    pub fn device(drive: Device) -> Device {
+    pub(crate) fn device(drive: Device, hosts: Arc<Presence>) -> Device {
         Rc::new(Self {
             drive,
-            foreground_at: Cell::new(None),
+            hosts,
             slot: Arc::new(Semaphore::new(1)),
         })
     }
@@ -78,12 +99,16 @@ impl Yielding {
     /// Records a read or write, and returns whether it needs the slot.
     #[inline]
     fn needs_slot(&self) -> bool {
-        let now = Instant::from_std(batch::recent());
-        if !is_background() {
-            self.foreground_at.set(Some(now));
-            return false;
+        let Presence { origin, until } = &*self.hosts;
+        let now = batch::recent() - *origin;
+        let left = Duration::from_nanos(until.load(Relaxed)).saturating_sub(now);
+        if is_background() {
+            return !left.is_zero();
         }
-        self.foreground_at.get().is_some_and(|at| now - at < PRESENCE)
+        if left + RENEWAL < PRESENCE {
+            until.store((now + PRESENCE).as_nanos() as u64, Relaxed);
+        }
+        false
     }
 
     fn in_slot<T: 'static>(&self, command: impl FnOnce(&Device) -> Io<T> + 'static) -> Io<T> {
@@ -157,17 +182,20 @@ mod tests {
     async fn completions(has_host: bool, background: usize) -> Vec<u128> {
         let (slow, faults) = Faulty::wrap(MemoryDrive::device(1 << 20));
         faults.every(Ops::READ, Fault::Delay(Duration::from_millis(8)));
-        let drive = Yielding::device(slow);
-        let read = || {
-            drive.read(LbaRange {
-                start: Lba(0),
-                count: 1,
-            })
+        let hosts = Arc::<Presence>::default();
+        let [drive, on_other_thread] =
+            [(); 2].map(|()| Yielding::device(Rc::clone(&slow), Arc::clone(&hosts)));
+        let range = LbaRange {
+            start: Lba(0),
+            count: 1,
         };
+        let read = || drive.read(range);
         if has_host {
-            read().await.unwrap();
+            on_other_thread.read(range).await.unwrap();
+            // The presence follows the real clock, and must not end on a slow machine.
+            hosts.until.update(Relaxed, Relaxed, |until| until * 1000);
         }
-        let begin = Instant::now();
+        let begin = tokio::time::Instant::now();
         let mark = Background::begin();
         let mut reads = Vec::from_iter((0..background).map(|_| read()));
         drop(mark);

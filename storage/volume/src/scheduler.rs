@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use crate::seams::Timestamp;
 
+use hosts::Load;
 pub use steps::Limits;
 pub(crate) use steps::Step;
 pub(crate) use turns::Turn;
@@ -128,7 +129,8 @@ impl Scheduler {
 
     /// Returns the class of the caller, or `None` if the caller is no background work.
     #[inline]
-    pub(crate) fn current(&self) -> Option<Class> {
+    #[must_use]
+    pub fn current(&self) -> Option<Class> {
         self.current.get()
     }
 
@@ -144,7 +146,7 @@ impl Scheduler {
     #[inline]
     pub(crate) fn note_completion(&self, now: Timestamp, latency: Duration) {
         if self.current().is_none() {
-            self.hosts.note_completion(latency);
+            self.hosts.note_completion(now, latency);
             self.follow_host(now);
         }
     }
@@ -155,11 +157,15 @@ impl Scheduler {
         self.hosts.bytes()
     }
 
-    /// Returns how many commands the hosts that `class` yields to have in flight, or `None` if it has none to yield to.
-    fn host_depth(&self, class: Class, now: Timestamp) -> Option<f64> {
-        let own = self.hosts.depth(now);
+    /// Returns the load of the hosts that `class` yields to, or `None` if it has none to yield to.
+    fn host_load(&self, class: Class, now: Timestamp) -> Option<Load> {
+        let own = self.hosts.load(now);
         if class.has_rates() && self.steps.limits().hosts_are_busy {
-            return Some(own.unwrap_or(0.0).max(1.0));
+            let own = own.unwrap_or_default();
+            return Some(Load {
+                depth: own.depth.max(1.0),
+                ..own
+            });
         }
         own
     }

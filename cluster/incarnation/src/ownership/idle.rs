@@ -22,8 +22,8 @@ const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// The shortest time between two activities that are noted for one volume.
 const WATCH_PAUSE: Duration = Duration::from_secs(1);
 
-/// A drive has missed a check when its last confirmation is this old. That is found before a lease can expire, if the
-/// drives are looked at after every check.
+/// A drive has missed a check when its last confirmation is this old. The next check of leases then makes the volumes
+/// active.
 const CONFIRMATION_AGE_MAX: Duration = LEASE_CHECK.saturating_add(Duration::from_millis(150));
 const _: () = assert!(2 * LEASE_CHECK.as_millis() < LEASE.as_millis() - LEASE_DRIFT.as_millis());
 

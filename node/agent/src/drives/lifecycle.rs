@@ -437,11 +437,13 @@ impl LocalDrives {
             discard_table(&file)?;
         }
         let namespace =
-            ReservedNamespace::open(local.drive.yielding_device(), uuid.0, Some(file)).map_err(|error| match error {
-                ReservationFileError::Damaged { .. } => {
-                    anyhow!("{error}; stop the agent, move that file away, and start it again")
+            ReservedNamespace::open(local.drive.yielding_device(), uuid.0, Some(file)).map_err(|error| {
+                match error {
+                    ReservationFileError::Damaged { .. } => {
+                        anyhow!("{error}; stop the agent, move that file away, and start it again")
+                    }
+                    error => error.into(),
                 }
-                error => error.into(),
             })?;
         // With a single path, a reconnect waits for the host's earlier writes. Other agents rely on that to release
         // quarantined chunks.

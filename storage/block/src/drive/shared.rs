@@ -37,6 +37,7 @@ pub(super) struct Shared {
     pub(super) disks: std::collections::BTreeSet<String>,
     /// Set while a zoned drive is opened.
     pub(super) zoned: OnceLock<Arc<crate::zoned::ZonedState>>,
+    pub(super) hosts: Arc<crate::priority::Presence>,
     pub(super) writes: Arc<WriteSignal>,
     pub(super) written_bytes: AtomicU64,
     pub(super) health: watch::Sender<Health>,
@@ -74,6 +75,7 @@ impl Shared {
             lun: probed.lun,
             disks: probed.disks,
             zoned: OnceLock::new(),
+            hosts: Arc::default(),
             writes: Arc::default(),
             written_bytes: AtomicU64::new(0),
             health: watch::Sender::new(Health::Good),

@@ -2,6 +2,7 @@
 
 use std::pin::pin;
 use std::rc::Rc;
+use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use weft_block::priority;
@@ -9,6 +10,7 @@ use weft_proto::band::Tier;
 use weft_proto::units::BLOCK_BYTES;
 
 use super::shared::Core;
+use super::write::Delivery;
 use super::{Engine, compaction};
 use crate::scheduler::{Class, Need, Step, Turn};
 
@@ -74,6 +76,21 @@ async fn wait_for_turn(core: &Core, class: Class) -> Turn<'_> {
 #[inline]
 pub(super) fn yields(turn: Option<&Turn<'_>>) -> bool {
     turn.is_some_and(|turn| turn.yields)
+}
+
+/// Returns the timeout of a command that may otherwise take `limit`. One that `yields` may first wait at its drive.
+#[inline]
+pub(super) fn timeout(yields: bool, limit: Duration) -> Duration {
+    if yields { limit + priority::HOLD_MAX } else { limit }
+}
+
+/// Returns how the stripes of a write in `turn` go to the drives.
+pub(super) fn delivery(turn: Option<&Turn<'_>>) -> Delivery {
+    if yields(turn) {
+        Delivery::Yielding
+    } else {
+        Delivery::Direct
+    }
 }
 
 /// Starts a drive command within `turn`.

@@ -252,9 +252,10 @@ async fn copy_from_base(core: &Rc<Core>, range: LbaRange) -> Result<(), VolumeEr
         blocks.extend(lbas.map(|lba| (Lba(lba), bytes.split_to(BLOCK_BYTES))));
     }
     blocks.retain(|(_, data)| data[..] != ZERO_BLOCK);
-    let _turn = background::turn(core).await;
+    let turn = background::turn(core).await;
     core.check_serving()?;
     let op = Op::new(blocks.len());
+    op.delivery.set(background::delivery(turn.as_ref()));
     for (lba, data) in blocks {
         let sequence = Sequence {
             epoch: INHERITED,

@@ -56,6 +56,7 @@ impl BlockDevice for Engine {
             Err(error) => return Io::ready(Err(error)),
         };
         if range.count == 1
+            && core.scheduler.current().is_none()
             && let Some(io) = BlockRead::start(&core, range.start, arrived)
         {
             return io;

@@ -304,6 +304,8 @@ impl BlockDevice for SnapshotDevice {
         }
         let (core, snapshot) = (Rc::clone(&self.core), self.snapshot);
         let arrived = core.deps.env.recent();
+        // The bytes count where a clone or a member of a store is served, and may be those of its background work.
+        core.scheduler.note_arrival(arrived, 0);
         started(async move {
             let read = read::read_view(&core, Some(snapshot), range).await;
             // A degraded read looks its block up again, and in a joined layer may have found a later version.

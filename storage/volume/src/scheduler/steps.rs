@@ -88,6 +88,7 @@ pub(crate) struct Step<'a> {
     steps: &'a Steps,
     env: &'a dyn Env,
     started: Timestamp,
+    is_in_window: bool,
     /// The bytes that count towards the rates.
     pub(crate) bytes: u64,
 }
@@ -102,11 +103,14 @@ impl Scheduler {
     pub(crate) async fn step<'a>(&'a self, env: &'a dyn Env) -> Step<'a> {
         let steps = &self.steps;
         let started = steps.wait(env).await;
-        steps.in_flight.update(|count| count + 1);
+        // One band is scrubbed at a time, and its pauses must not hold up a rebuild.
+        let is_in_window = self.current() != Some(Class::Scrub);
+        steps.in_flight.update(|count| count + u32::from(is_in_window));
         Step {
             steps,
             env,
             started,
+            is_in_window,
             bytes: 0,
         }
     }
@@ -191,11 +195,14 @@ impl Drop for Step<'_> {
     fn drop(&mut self) {
         let (steps, now) = (self.steps, self.env.now());
         let took = now.since(self.started);
-        steps.in_flight.update(|count| count - 1);
+        steps
+            .in_flight
+            .update(|count| count - u32::from(self.is_in_window));
         // A scan for headers is many commands in a row, so its duration says little.
-        if self.bytes > 0 && took <= STEP_TIME_MAX / 2 {
+        let is_timed = self.is_in_window && self.bytes > 0;
+        if is_timed && took <= STEP_TIME_MAX / 2 {
             steps.window.update(|window| (window + 1).min(WINDOW_MAX));
-        } else if self.bytes > 0 && took > STEP_TIME_MAX && self.started >= steps.halved_at.get() {
+        } else if is_timed && took > STEP_TIME_MAX && self.started >= steps.halved_at.get() {
             steps.window.update(|window| (window / 2).max(1));
             steps.halved_at.set(now);
         }

@@ -105,6 +105,9 @@ struct Observed {
     most_in_flight: Cell<u32>,
     /// Commands that started while the host waited.
     intrusions: Cell<u32>,
+    /// Gaps of over 10 ms between two commands.
+    pauses: Cell<u32>,
+    started_at: Cell<Timestamp>,
 }
 
 /// Runs eight workers of each of `works`, whose commands take 130 µs, beside a host with `gap` between its commands.
@@ -118,6 +121,9 @@ fn beside_host(gap: Option<Duration>, works: &'static [(Class, Need)]) -> Vec<Ob
             while env.now() < end {
                 let _turn = scheduler.turn(&env, class, need).await;
                 if env.now() < end {
+                    let gap = env.now().since(seen.started_at.replace(env.now()));
+                    seen.pauses
+                        .update(|count| count + u32::from(gap > 10 * MILLISECOND));
                     seen.commands.update(|count| count + 1);
                     seen.intrusions
                         .update(|count| count + u32::from(is_waiting.get()));
@@ -159,10 +165,7 @@ fn work_waits_for_a_hosts_command_and_pauses_by_the_hosts_load() {
         commands(quiet, &[(Class::Compaction, Need::Normal)]),
         (15, 2, false)
     );
-    assert_eq!(
-        commands(busy, &[(Class::Compaction, Need::Normal)]),
-        (1, 2, false)
-    );
+    assert_eq!(commands(busy, &[(Class::Transfer, Need::Normal)]), (8, 2, false));
     assert_eq!(
         commands(busy, &[(Class::Compaction, Need::Behind)]),
         (9, 2, false)
@@ -174,6 +177,22 @@ fn work_waits_for_a_hosts_command_and_pauses_by_the_hosts_load() {
 }
 
 #[test]
+fn compaction_that_is_not_behind_works_in_rare_bursts_beside_a_busy_host() {
+    let seen = &beside_host(
+        Some(Duration::from_micros(10)),
+        &[(Class::Compaction, Need::Normal)],
+    )[0];
+    // Without a host there are 61,000.
+    let commands = seen.commands.get();
+    assert!((1500..3000).contains(&commands), "{commands} commands");
+    assert!(
+        seen.most_in_flight.get() == 8 && (6..=12).contains(&seen.pauses.get()),
+        "{} pauses",
+        seen.pauses.get()
+    );
+}
+
+#[test]
 fn an_earlier_class_goes_first_and_no_class_starves() {
     let works = &[(Class::Transfer, Need::Normal), (Class::Compaction, Need::Normal)];
     let seen = beside_host(Some(20 * MILLISECOND), works);
@@ -181,6 +200,20 @@ fn an_earlier_class_goes_first_and_no_class_starves() {
     assert!(
         compaction >= 200 && transfer > 10 * compaction,
         "{transfer} and {compaction} commands"
+    );
+}
+
+#[test]
+fn the_long_pauses_of_compaction_do_not_stop_a_transfer() {
+    let busy = Some(Duration::from_micros(10));
+    let alone = beside_host(busy, &[(Class::Transfer, Need::Normal)])[0]
+        .commands
+        .get();
+    let works = &[(Class::Transfer, Need::Normal), (Class::Compaction, Need::Normal)];
+    let beside = beside_host(busy, works)[0].commands.get();
+    assert!(
+        beside * 10 > alone * 8,
+        "{alone} commands alone, and {beside} beside compaction"
     );
 }
 

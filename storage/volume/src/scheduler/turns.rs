@@ -1,8 +1,8 @@
 //! Decides when each drive command of background work starts.
 //!
-//! Without hosts every command starts at once. Beside hosts a command needs a *slot*, waits for a host's command that is in
-//! flight, and is followed by a pause unless its work is behind. Each of these waits ends by itself, so a drive that hangs
-//! or a task that is not polled holds up no other work.
+//! Without hosts every command starts at once. Beside hosts a command earns a pause, unless its work is behind. In small steps
+//! it also needs a *slot*, and waits for a host's command that is in flight. Each of these waits ends by itself, so a drive
+//! that hangs or a task that is not polled holds up no other work.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use weft_block::reply::Oneshot;
 
-use super::{Class, Need, Scheduler};
+use super::{Class, Load, Need, Scheduler};
 use crate::metrics::BackgroundCounters;
 use crate::seams::{Env, Timestamp};
 use crate::sync::{Notify, timeout_at};
 
-/// The commands in flight beside quiet hosts. Each command that hosts have in flight adds as many.
+/// The commands in flight in small steps, for each command that hosts have in flight.
 const SLOTS: usize = 2;
 
 /// The resolution of timers. A slot is held, and a host's command is waited for, at most this long. Shorter pauses add up.
@@ -24,6 +24,9 @@ const TICK: Duration = Duration::from_millis(1);
 
 /// Hosts with so many commands in flight mostly wait for each other, and gain nothing from small steps.
 const DEEP: f64 = 4.0;
+
+/// Work in large steps goes on for this long before it pauses: about one batch of compaction.
+const BURST: Duration = Duration::from_millis(4);
 
 /// A command that takes longer has waited for a faulty drive, and earns no longer pause.
 const WORK_MAX: Duration = Duration::from_millis(50);
@@ -34,16 +37,18 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// A command that waits for its turn.
 struct Ticket {
     class: Class,
-    is_behind: bool,
+    need: Need,
     grant: Oneshot<Grant>,
 }
 
 /// The terms of a turn beside hosts.
 #[derive(Clone, Copy)]
 struct Grant {
+    class: Class,
     slot: u64,
     /// The ratio of the pause to the command's duration.
     pause: f64,
+    is_small: bool,
 }
 
 #[derive(Default)]
@@ -53,6 +58,17 @@ struct Queue {
     deadline: Timestamp,
 }
 
+/// The pause of one class.
+#[derive(Default)]
+struct Pause {
+    /// When the class will have made up for all its work.
+    until: Cell<Timestamp>,
+    /// When the class may go on. It follows `until` once the pause is worth making.
+    resumes_at: Cell<Timestamp>,
+    /// The time up to which commands have earned their pauses. Commands that overlap count once.
+    charged_until: Cell<Timestamp>,
+}
+
 #[derive(Default)]
 pub(super) struct Turns {
     /// A queue for each class, and a last one for all work that is behind.
@@ -60,9 +76,7 @@ pub(super) struct Turns {
     /// The number and the expiry of each slot that is held, oldest first.
     slots: RefCell<VecDeque<(u64, Timestamp)>>,
     granted: Cell<u64>,
-    paused_until: Cell<Timestamp>,
-    /// The time up to which commands have earned their pauses. Commands that overlap count once.
-    charged_until: Cell<Timestamp>,
+    pauses: [Pause; Class::ALL.len()],
     /// A ticket waits for a host's command.
     awaits_host: Cell<bool>,
     /// When the timer task looks at the queues next. `None` if there is no such task.
@@ -80,11 +94,19 @@ pub(crate) struct Turn<'a> {
     pub(crate) yields: bool,
 }
 
+/// Compaction that is not behind takes so little time that, in bursts, fewer than one in a hundred commands of a host that
+/// sends them back to back meet it. In small steps several times as many would.
+fn are_steps_small(class: Class, need: Need, load: Load) -> bool {
+    let is_rare = matches!(class, Class::Compaction | Class::Destaging) && need == Need::Normal;
+    need != Need::Urgent && load.depth < DEEP && !(is_rare && load.is_back_to_back)
+}
+
 impl Scheduler {
     /// Whether work of `class` has to keep its commands small, and send one at a time.
     pub(crate) fn has_small_steps(&self, class: Class, need: Need, now: Timestamp) -> bool {
-        self.need_of(class, need) != Need::Urgent
-            && self.host_depth(class, now).is_some_and(|depth| depth < DEEP)
+        let need = self.need_of(class, need);
+        let load = self.host_load(class, now);
+        load.is_some_and(|load| are_steps_small(class, need, load))
     }
 
     /// Waits until a command of `class` may start. `env` is the environment that this scheduler belongs to.
@@ -97,11 +119,11 @@ impl Scheduler {
             yields: need != Need::Urgent,
         };
         let counters = self.turns.counters(class);
-        if turn.yields && self.host_depth(class, asked).is_some() {
+        if turn.yields && self.host_load(class, asked).is_some() {
             let is_behind = need == Need::Behind;
             let ticket = Rc::new(Ticket {
                 class,
-                is_behind,
+                need,
                 grant: Oneshot::default(),
             });
             let queue = if is_behind {
@@ -167,7 +189,7 @@ impl Scheduler {
 
     /// Returns the time from which the command of `ticket` makes no pause.
     fn deadline_of(&self, ticket: &Ticket) -> Timestamp {
-        if ticket.is_behind {
+        if ticket.need == Need::Behind {
             Timestamp(0)
         } else if ticket.class.has_rates() {
             self.steps.due_at()
@@ -178,15 +200,15 @@ impl Scheduler {
 
     /// Returns when the command of `ticket` may start, if nothing completes before.
     fn start_of(&self, ticket: &Ticket, now: Timestamp) -> Timestamp {
-        let Some(depth) = self.host_depth(ticket.class, now) else {
+        let Some(load) = self.host_load(ticket.class, now) else {
             return now;
         };
         let turns = &self.turns;
-        let mut start = turns
-            .paused_until
-            .get()
-            .before(TICK)
-            .min(self.deadline_of(ticket));
+        let pause = &turns.pauses[ticket.class as usize];
+        let mut start = pause.resumes_at.get().min(self.deadline_of(ticket));
+        if !are_steps_small(ticket.class, ticket.need, load) {
+            return start;
+        }
         let ramp = if ticket.class.has_rates() {
             self.steps.ramp()
         } else {
@@ -195,12 +217,11 @@ impl Scheduler {
         let slots = turns.slots.borrow();
         if let Some(excess) = slots
             .len()
-            .checked_sub(SLOTS * (depth as usize).max(1) + ramp as usize)
+            .checked_sub(SLOTS * (load.depth as usize).max(1) + ramp as usize)
         {
             start = start.max(slots[excess].1);
         }
         if start <= now
-            && depth < DEEP
             && let Some(since) = self.hosts.waiting_since()
         {
             start = since.after(TICK);
@@ -210,15 +231,24 @@ impl Scheduler {
     }
 
     fn grant(&self, ticket: &Ticket, now: Timestamp) -> Grant {
+        let Ticket { class, need, .. } = *ticket;
+        let load = self.host_load(class, now).unwrap_or_default();
+        let is_small = are_steps_small(class, need, load);
         let slot = self.turns.granted.replace(self.turns.granted.get() + 1);
-        self.turns.slots.borrow_mut().push_back((slot, now.after(TICK)));
-        let depth = self.host_depth(ticket.class, now).unwrap_or(0.0);
+        if is_small {
+            self.turns.slots.borrow_mut().push_back((slot, now.after(TICK)));
+        }
         let pause = if now >= self.deadline_of(ticket) {
             0.0
         } else {
-            depth.min(1.0) * ticket.class.pause_factor(depth < DEEP)
+            load.depth.min(1.0) * class.pause_factor(is_small)
         };
-        Grant { slot, pause }
+        Grant {
+            class,
+            slot,
+            pause,
+            is_small,
+        }
     }
 }
 
@@ -262,12 +292,17 @@ impl Drop for Turn<'_> {
         let (turns, now) = (&self.scheduler.turns, self.env.now());
         turns.slots.borrow_mut().retain(|(slot, _)| *slot != grant.slot);
         if grant.pause > 0.0 {
+            let pause = &turns.pauses[grant.class as usize];
             let worked = now
-                .since(started.max(turns.charged_until.replace(now)))
+                .since(started.max(pause.charged_until.replace(now)))
                 .min(WORK_MAX);
-            let resumes = turns.paused_until.get().max(now.before(worked));
+            let resumes = pause.until.get().max(now.before(worked));
             let until = resumes.after(worked.mul_f64(1.0 + grant.pause));
-            turns.paused_until.set(until.min(now.after(PAUSE_MAX)));
+            let until = until.min(now.after(PAUSE_MAX));
+            pause.until.set(until);
+            if grant.is_small || until >= now.after(BURST.mul_f64(grant.pause)) {
+                pause.resumes_at.set(until.before(TICK));
+            }
         }
         self.scheduler.dispatch(now);
     }

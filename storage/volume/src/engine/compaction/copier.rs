@@ -128,13 +128,7 @@ impl<'a> Copier<'a> {
         while count > 0 {
             let turn = background::turn(core).await;
             if self.route.is_some() || !background::has_small_steps(core) {
-                let yields = background::yields(turn.as_ref());
-                let delivery = if yields {
-                    Delivery::Yielding
-                } else {
-                    Delivery::Direct
-                };
-                return self.queue(count, delivery).await;
+                return self.queue(count, background::delivery(turn.as_ref())).await;
             }
             let stripe = count.min(BLOCKS_MAX);
             self.queue(stripe, Delivery::ShardByShard).await?;

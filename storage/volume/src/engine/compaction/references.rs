@@ -59,11 +59,12 @@ pub(crate) async fn replace_references(
         .iter()
         .map(|(lba, reference)| (*lba, reference.sequence));
     let contents = BTreeMap::from_iter(versions.zip(contents));
-    let _turn = background::turn(core).await;
+    let turn = background::turn(core).await;
     let mut live = Registered::new(core);
     find_live(core, &candidates, &mut live).await?;
     core.check_serving()?;
     let group = Op::new(live.blocks.len());
+    group.delivery.set(background::delivery(turn.as_ref()));
     for found in live.blocks.drain(..) {
         let lba = found.copy.lba;
         let sequence = found.expected.sequence;

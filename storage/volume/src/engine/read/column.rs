@@ -176,6 +176,7 @@ pub(super) async fn timed_read<T: 'static>(
     let is_sampled = core.counters.drive_reads.get().is_multiple_of(READS_PER_SAMPLE)
         && !background::yields(turn.as_ref());
     let started = is_sampled.then(|| core.deps.env.recent());
+    let limit = background::timeout(background::yields(turn.as_ref()), limit);
     let mut read = background::start(turn.as_ref(), start);
     let completion = with_stall_timeout(&*core.deps.env, limit, &mut read).await;
     match (&completion, started) {

@@ -174,6 +174,7 @@ pub(super) async fn write_run(
         let turn = background::turn(core).await;
         core.check_serving()?;
         let written = background::start(turn.as_ref(), || write::write_rows(&device, chunk, at, &buffers));
+        let limit = background::timeout(background::yields(turn.as_ref()), limit);
         track(core, attempt, written, limit).await.map_err(failed)?;
         drop(turn);
         if read_back {
@@ -261,6 +262,7 @@ async fn compare(
     };
     let limit = health::stall_limit(core.settings.read_stall, health::is_hdd(core, chunk.drive));
     let turn = background::turn(core).await;
+    let limit = background::timeout(background::yields(turn.as_ref()), limit);
     let read = background::start(turn.as_ref(), || device.read(range));
     let Some(read) = with_stall_timeout(&*core.deps.env, limit, read).await else {
         health::mark_suspect(core, chunk.drive);

@@ -12,7 +12,7 @@ use weft_proto::id::Sequence;
 use weft_proto::units::{Lba, LbaRange};
 
 use super::cut::enqueue_or_hold;
-use super::work::{BlockWork, Op, Target, Work, ZeroWork};
+use super::work::{BlockWork, Delivery, Op, Target, Work, ZeroWork};
 use super::{next_sequence, preparation};
 use crate::engine::lease;
 use crate::engine::shared::{Core, ZERO_BLOCK};
@@ -67,6 +67,9 @@ where
     }
     core.write.group_commit.arrived();
     let op = Op::new(parts.len());
+    if core.scheduler.current().is_some() {
+        op.delivery.set(Delivery::Yielding);
+    }
     let is_prepared_later = preparation::takes(core, parts.len());
     for part in parts {
         let sequence = next_sequence(core);

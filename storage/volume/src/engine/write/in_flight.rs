@@ -28,7 +28,7 @@ use crate::band::{BandState, Reservation};
 use crate::engine::compaction::LiveBlock;
 use crate::engine::shared::{Core, State};
 use crate::engine::space::accounting;
-use crate::engine::{checkpoint, health, zones};
+use crate::engine::{background, checkpoint, health, zones};
 use crate::entry::{ColumnSet, MapEntry};
 use crate::format::header::{BlockRecord, StripeHeader, ZeroRecord, position};
 use crate::format::packing::Position;
@@ -75,7 +75,7 @@ pub(super) fn send_stripe(
     };
     let (stripe, encoding) = form_stripe(core, stream.purpose, band, skipped, (w, d), (blocks, zeroes));
     stream.in_flight.set(stream.in_flight.get() + 1);
-    if stream.purpose == BandPurpose::Internal && stripe.delivery() != Delivery::Direct {
+    if stripe.yields() {
         return Some(PooledFuture::new(yielding::write(
             Rc::clone(core),
             stripe,
@@ -319,11 +319,9 @@ pub(super) async fn await_writes(
 ) -> Outcome {
     let band = &first.band;
     let started = core.deps.env.now();
-    let mut stall = StallTimer::new(
-        &*core.deps.env,
-        started,
-        health::stall_limit(core.settings.stall, band.has_hdd.get()),
-    );
+    let yields = first.yields();
+    let limit = health::stall_limit(core.settings.stall, band.has_hdd.get());
+    let mut stall = StallTimer::new(&*core.deps.env, started, background::timeout(yields, limit));
     let mut latencies: Option<List<(DriveId, Duration)>> = core.health.slow.times_shards().then(List::new);
     let is_complete = loop {
         if writes.is_empty() || planted(Bug::AcknowledgeBeforeDurable) && writes.len() == 1 {
@@ -377,7 +375,7 @@ pub(super) async fn await_writes(
     };
     Outcome {
         is_complete,
-        started: Some(started),
+        started: (!yields).then_some(started),
         latencies,
     }
 }
@@ -576,6 +574,20 @@ impl InFlightStripe {
 
     pub(super) fn number(&self) -> StripeNumber {
         self.number
+    }
+
+    /// Whether hosts may overtake the stripe's shards. It looks at one block of a stripe of hosts.
+    #[inline]
+    pub(super) fn yields(&self) -> bool {
+        let first = self.blocks.first();
+        first.is_some_and(|block| block.delivery() != Delivery::Direct) && self.delivery() != Delivery::Direct
+    }
+
+    /// Whether a column of the stripe has left service since the stripe was formed.
+    pub(super) fn has_lost_column(&self, core: &Core) -> bool {
+        let (excluded, _) = health::excluded_columns(core, &self.band);
+        let mut columns = self.reservation.shape.columns(self.band.geometry);
+        columns.any(|column| excluded.contains(column))
     }
 
     /// Returns how the stripe may go to its drives: as its most urgent part. Zones need their writes in order, and rotating

@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use weft_block::BlockError;
+use weft_block::priority::Background;
 use weft_buffer::{Bytes, PooledFuture};
 use weft_proto::band::{BandPurpose, Geometry, Tier};
 use weft_proto::id::StripeNumber;
@@ -20,7 +21,7 @@ use weft_proto::units::BLOCK_BYTES;
 use super::append::dequeue_parts;
 use super::band_prefetch::{NextBand, next_band, retire_band};
 use super::head::{Head, HeadId};
-use super::in_flight::{await_writes, discard_copy, finish_stripes, form_stripe};
+use super::in_flight::{InFlightStripe, await_writes, discard_copy, finish_stripes, form_stripe};
 use super::shard_writes::{ShardWrites, rows_of, split_into_writes};
 use super::stream::Stream;
 use super::work::{Target, Work};
@@ -369,6 +370,7 @@ pub(super) fn send(
             u64::from(end - frame.row) * columns.len() as u64,
         );
     }
+    let mark = formed.iter().all(InFlightStripe::yields).then(Background::begin);
     for (column, buffers) in columns {
         let mut row = frame.row;
         for command in split_into_writes(buffers, *transfer, frame.unit_rows) {
@@ -376,6 +378,7 @@ pub(super) fn send(
             row += rows_of(&command);
         }
     }
+    drop(mark);
     let segments = &core.write.segments;
     let of_hosts = usize::from(source.purpose.is_for_hosts());
     core.write.stream_of(head).in_flight.update(|count| count + 1);

@@ -209,8 +209,10 @@ impl BlockWork {
     /// Returns how the block may go to the drives. A block of an abandoned stripe keeps that stripe open, and so is urgent.
     pub(super) fn delivery(&self) -> Delivery {
         match &self.target {
-            Target::Copy(live) if self.abandoned_in.is_empty() => live.copy.delivery(),
-            _ => Delivery::Direct,
+            _ if !self.abandoned_in.is_empty() => Delivery::Direct,
+            Target::Host(op) => op.delivery.get(),
+            Target::Copy(live) => live.copy.delivery(),
+            Target::Page(..) | Target::Root(_) => Delivery::Direct,
         }
     }
 }

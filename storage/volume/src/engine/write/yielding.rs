@@ -18,7 +18,7 @@ pub(super) async fn write(core: Rc<Core>, stripe: InFlightStripe, encoding: Enco
     let mut writes = ShardWrites::with_capacity(encoding.data().len());
     let mut send = async |shards: &[Shard], waits: bool| {
         // A stopped engine may already have reported which chunks it wrote to.
-        if core.is_stopped() {
+        if core.is_stopped() || writes.is_empty() && stripe.has_lost_column(&core) {
             return false;
         }
         let mark = Background::begin();
