@@ -5,9 +5,10 @@
 //! zero records can be dropped. A join of two layers breaks that for the copies that are registered at the time.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::rc::Rc;
 
+use foldhash::fast::FixedState;
 use weft_block::BlockError;
 use weft_buffer::Shared;
 use weft_proto::deliberate::{Bug, planted};
@@ -85,9 +86,9 @@ impl LiveBlock {
     }
 }
 
-/// The registered copies, by LBA.
+/// The registered copies, by LBA. Every write of a host looks its block up here.
 #[derive(Default)]
-pub(crate) struct Copies(RefCell<BTreeMap<u64, Vec<Rc<BlockCopy>>>>);
+pub(crate) struct Copies(RefCell<HashMap<u64, Vec<Rc<BlockCopy>>, FixedState>>);
 
 impl Copies {
     /// Registers a version of a block that may be relocated.
@@ -119,6 +120,9 @@ impl Copies {
                 copies.remove(&copy.lba.0);
             }
         }
+        if copies.is_empty() {
+            copies.shrink_to_fit();
+        }
     }
 
     /// Records that version `sequence` of these blocks has become visible, which supersedes copies of older versions. A
@@ -128,13 +132,19 @@ impl Copies {
         if copies.is_empty() {
             return;
         }
-        let of_range = copies.range(start..start.saturating_add(count));
-        for copy in of_range.flat_map(|(_, of_lba)| of_lba) {
+        let mark = |copy: &Rc<BlockCopy>| {
             let is_beside =
                 || core.map().in_one_layer(sequence, copy.sequence) || planted(Bug::SupersedeAcrossLayers);
             if sequence > copy.sequence && is_beside() {
                 copy.is_superseded.set(true);
             }
+        };
+        let range = start..start.saturating_add(count);
+        if count <= copies.len() as u64 {
+            range.filter_map(|lba| copies.get(&lba)).flatten().for_each(mark);
+        } else {
+            let all = copies.values().flatten();
+            all.filter(|copy| range.contains(&copy.lba.0)).for_each(mark);
         }
     }
 
