@@ -58,7 +58,8 @@ impl Scene {
     fn wait_until_idle(&self) {
         self.run_for(30_000);
         let shown = self.shown.0.borrow();
-        assert!(shown.keys().all(|volume| self.ownership.is_idle(*volume)));
+        let active = shown.keys().filter(|volume| !self.ownership.is_idle(**volume));
+        assert_eq!(Vec::from_iter(active), [&VOLUME; 0]);
     }
 }
 
@@ -83,9 +84,10 @@ fn more_idle_volumes_add_no_periodic_work() {
         scene.run_for(90_000);
         calls.get()
     };
-    let (few, many) = (calls_with(2..=4), calls_with(5..=10));
+    // The roots of more than eight volumes would exceed the bound on the logs of this node.
+    let (few, many) = (calls_with(2..=2), calls_with(3..=8));
     // One call in each second for each added volume would make 540.
-    assert!(many < few + 90, "{few} calls with 4 volumes, and {many} with 10");
+    assert!(many < few + 90, "{few} calls with 2 volumes, and {many} with 8");
 }
 
 #[test]
@@ -109,7 +111,7 @@ fn a_read_a_change_of_the_map_and_a_silent_drive_each_make_a_volume_active() {
     assert!(!scene.ownership.is_idle(VOLUME));
 
     scene.wait_until_idle();
-    add_pool_with_volume(&scene.service, VolumeId(2), DriveClass::Qlc);
+    add_pool_with_volume(&scene.service, VolumeId(2), DriveClass::Tlc);
     scene.run_for(1);
     assert!(!scene.ownership.is_idle(VOLUME));
 
