@@ -85,7 +85,8 @@ fn more_idle_volumes_add_no_periodic_work() {
         calls.get()
     };
     // The roots of more than eight volumes would exceed the bound on the logs of this node.
-    let (few, many) = (calls_with(2..=2), calls_with(3..=8));
+    let few = calls_with(2..=2);
+    let many = calls_with(3..=8);
     // One call in each second for each added volume would make 540.
     assert!(many < few + 90, "{few} calls with 2 volumes, and {many} with 8");
 }
