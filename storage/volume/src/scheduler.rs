@@ -88,10 +88,12 @@ impl Class {
     }
 
     /// Returns the ratio of pauses to working time, beside hosts that always have a command in flight. Small steps use one
-    /// drive at a time, so compaction needs more time in them for the same work.
-    fn pause_factor(self, has_small_steps: bool) -> f64 {
+    /// drive at a time, so work needs more time in them. Where hosts send back to back, the tail of their latency does not depend
+    /// on how much more.
+    fn pause_factor(self, has_small_steps: bool, load: Load) -> f64 {
         match self {
             Self::Transfer => 1.0,
+            Self::Healing | Self::Dedup | Self::Scrub if has_small_steps && load.is_back_to_back => 1.5,
             Self::Healing | Self::Dedup | Self::Scrub => 4.0,
             Self::Destaging | Self::Compaction if has_small_steps => 10.0,
             Self::Destaging | Self::Compaction => 31.0,

@@ -103,8 +103,7 @@ pub(crate) struct WriteState {
     watches_surplus: Cell<bool>,
     /// A timer is running for the hosts' next stripe.
     is_delayed: Cell<bool>,
-    /// Drive blocks that narrow stripes have taken since their head last asked for a band.
-    narrow_blocks: Cell<u64>,
+    taken: Cell<narrow::Taken>,
 }
 
 impl WriteState {
@@ -137,7 +136,7 @@ impl WriteState {
             is_dormant: Cell::new(settings.starts_with_one_band),
             watches_surplus: Cell::new(false),
             is_delayed: Cell::new(false),
-            narrow_blocks: Cell::new(0),
+            taken: Cell::default(),
         }
     }
 

@@ -241,7 +241,7 @@ impl Scheduler {
         let pause = if now >= self.deadline_of(ticket) {
             0.0
         } else {
-            load.depth.min(1.0) * class.pause_factor(is_small)
+            load.depth.min(1.0) * class.pause_factor(is_small, load)
         };
         Grant {
             class,

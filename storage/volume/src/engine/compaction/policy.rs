@@ -171,11 +171,12 @@ pub(super) fn emptied_max(core: &Core) -> usize {
 }
 
 /// Whether background compaction must publish a root before it goes on. Relocated blocks may take the pool's reserve, and
-/// without the reserve there is no band for the root that would free the emptied ones.
+/// without the reserve there is no band for the root that would free the emptied ones. And while the pool collects
+/// garbage, every band that waits for a root makes the other victims denser.
 fn must_free_emptied_bands(core: &Core) -> bool {
     let bands = core.compaction.bands.borrow();
     let emptied = bands.values().filter(|progress| progress.is_emptied);
-    (core.space.is_low() || is_idle(core)) && emptied.count() >= emptied_max(core)
+    (core.space.is_collecting() || is_idle(core)) && emptied.count() >= emptied_max(core)
 }
 
 /// Whether it is time to check all bands for garbage. `checked` is the value of `bands_opened` at the last check.

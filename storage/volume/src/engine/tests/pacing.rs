@@ -171,10 +171,23 @@ fn narrow_stripes_get_bands_of_their_own_which_a_takeover_replays() {
 }
 
 #[test]
+fn a_volume_with_only_narrow_stripes_holds_no_band_for_others() {
+    let mut fixture = aged(68);
+    fixture.load(1200, 1);
+    let core = Rc::clone(&fixture.engine.0);
+    assert!(core.space.is_collecting() && core.write.narrow_band().is_none());
+    fixture.fail_over();
+    fixture.check_all();
+}
+
+#[test]
 fn writes_go_on_when_a_drive_of_the_narrow_band_stalls() {
     let mut fixture = aged(68);
-    fixture.load(400, 1);
-    assert!(fixture.engine.0.write.narrow_band().is_some());
+    while fixture.engine.0.write.narrow_band().is_none() {
+        fixture.load(1, 16);
+        fixture.load(16, 1);
+        assert!(fixture.engine.stats().user_bytes < 4 * BLOCKS * BLOCK_BYTES as u64);
+    }
     fixture.set_health(2, Health::Stalled);
     fixture.load(200, 1);
     assert!(fixture.engine.stats().stripes_abandoned > 0);

@@ -156,9 +156,7 @@ fn form_stripes(core: &Rc<Core>, purpose: BandPurpose, in_flight: &mut Vec<Poole
         if purpose == BandPurpose::User {
             let taken = u64::from(plan.w + band.geometry.m) * u64::from(plan.d + 1);
             compaction::charge(core, head.tier, taken);
-            if is_narrow {
-                narrow::note_stripe(core, &band, taken);
-            }
+            narrow::note_stripe(core, &band, taken, is_narrow);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Chooses the band for the next stripe, and requests bands ahead of need.
 //!
 //! A head requests bands ahead ([`super::lookahead`]), so a write waits for the metadata service only if it
-//! outruns Raft. In a pool that is low on space, the host head requests when half of its band is used, and the
+//! outruns Raft. In a pool that collects garbage, a slow host head requests when most of its band is used, and the
 //! internal head when it has no band. A volume starts with chunks of 1 MiB and grows from there, so that a thousand
 //! small volumes stay small.
 
@@ -129,7 +129,9 @@ pub(super) fn next_band(core: &Rc<Core>, head: &Head) -> NextBand {
         }
         drop(writer);
         // If no band was requested when this one was opened, request one now, in time for compaction to free one.
-        let ahead = head.id.purpose().is_for_hosts() && rows_left <= band.rows / 2 && !band.is_zoned();
+        let ahead = head.id.purpose().is_for_hosts()
+            && rows_left <= lookahead::lead_rows(head, band.rows)
+            && !band.is_zoned();
         if ahead
             && head.ready.borrow().is_empty()
             && !(core.space_of(head.tier).is_short() && is_slow(core, head))

@@ -4,6 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use weft_proto::band::Tier;
 use weft_proto::space::Admission;
 
 use super::band_prefetch::{request_band, return_bands};
@@ -17,6 +18,10 @@ const AHEAD: Duration = Duration::from_secs(1);
 /// How long after its last opening a head keeps more than one unopened band.
 const KEPT: Duration = Duration::from_secs(5);
 
+/// A host head that fills at most so many bands in [`AHEAD`] is slow. An eighth of a band then outlasts a request.
+const SLOW_BANDS: u32 = 2;
+const SLOW_LEAD_DIVISOR: u32 = 8;
+
 /// Adapts the number of unopened bands to a head whose last band has `lasted` so long. It doubles at most, so that a
 /// short burst takes few.
 pub(super) fn note_opening(core: &Core, head: &Head, lasted: Duration) {
@@ -28,17 +33,29 @@ pub(super) fn note_opening(core: &Core, head: &Head, lasted: Duration) {
     }
 }
 
-/// Requests bands if half of the unopened ones are used. In a pool that is low on space an unused band costs as much as a
-/// full one, so heads request later there, unless half a band would not outlast the request.
+/// Requests bands if half of the unopened ones are used. In a pool that collects garbage an unused band costs as much as a
+/// full one, so slow heads request later there. A volume with a fast tier does so only in a pool that is low on space.
 pub(super) fn refill(core: &Rc<Core>, head: &Head) {
     let is_due = head.ready.borrow().len() as u32 <= head.ahead.get() / 2;
     let space = core.space_of(head.tier);
-    let is_fast = head.ahead.get() > 1 && space.pressure().is_some() && !space.is_short();
-    let is_early = is_fast || !space.is_low();
+    let is_fast = head.ahead.get() > SLOW_BANDS && space.pressure().is_some() && !space.is_short();
+    let saves_bands = if core.has_fast_tier() {
+        space.is_low()
+    } else {
+        space.is_collecting()
+    };
+    let is_early = is_fast || !saves_bands;
     let is_dormant = core.write.is_dormant.get() && !head.id.takes_segments();
     if is_due && is_early && head.id != HeadId::Narrow && !is_dormant {
         request_band(core, head);
     }
+}
+
+/// Returns how many of the `rows` of its open band a head has left when it requests the next, unless it has one by then.
+#[inline]
+pub(super) fn lead_rows(head: &Head, rows: u32) -> u32 {
+    let is_slow = head.id == HeadId::Host && head.tier == Tier::Capacity && head.ahead.get() <= SLOW_BANDS;
+    rows / if is_slow { SLOW_LEAD_DIVISOR } else { 2 }
 }
 
 /// Returns how many bands the next request asks for.

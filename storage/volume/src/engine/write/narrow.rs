@@ -16,6 +16,17 @@ use crate::engine::shared::Core;
 /// A band is requested once narrow stripes have taken a band divided by this.
 const REQUEST_DIVISOR: u64 = 4;
 
+/// The head is worth its open band only if other stripes take at least the narrow stripes' space divided by this. Otherwise the
+/// host head has hardly any others, and is as cheap to empty.
+const MIX_DIVISOR: u64 = 16;
+
+/// The blocks of bands that the hosts' stripes have taken since the head last needed a band.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Taken {
+    narrow: u64,
+    wide: u64,
+}
+
 /// Returns the band for a narrow stripe, if the head has one that takes it now.
 #[inline]
 pub(super) fn next_band(core: &Rc<Core>) -> Option<NextBand> {
@@ -42,9 +53,22 @@ fn open_band(core: &Rc<Core>, head: &Head) -> Option<NextBand> {
     }
 }
 
-/// Counts a narrow stripe that has taken `blocks` of `band`, and requests a band if they are many. Another open band pays
-/// only in a pool that collects garbage, and must not be the one that others lack.
-pub(super) fn note_stripe(core: &Rc<Core>, band: &BandState, blocks: u64) {
+/// Counts a stripe of hosts that has taken `blocks` of `band`.
+#[inline]
+pub(super) fn note_stripe(core: &Rc<Core>, band: &BandState, blocks: u64, is_narrow: bool) {
+    if is_narrow {
+        note_narrow_stripe(core, band, blocks);
+    } else {
+        core.write.taken.update(|taken| Taken {
+            wide: taken.wide + blocks,
+            ..taken
+        });
+    }
+}
+
+/// Requests a band if narrow stripes are many, and lie among others. Another open band pays only in a pool that collects
+/// garbage, and must not be the one that others lack.
+fn note_narrow_stripe(core: &Rc<Core>, band: &BandState, blocks: u64) {
     let is_wanted = core.space.pressure().is_some_and(|pressure| {
         pressure.collect_percent > 0 && !pressure.is_short && pressure.admission == Admission::Open
     });
@@ -52,14 +76,17 @@ pub(super) fn note_stripe(core: &Rc<Core>, band: &BandState, blocks: u64) {
         return;
     }
     let head = core.write.head(HeadId::Narrow);
-    let taken = &core.write.narrow_blocks;
-    taken.update(|taken| taken + blocks);
-    if taken.get() < u64::from(band.rows) * u64::from(band.geometry.n()) / REQUEST_DIVISOR {
+    let mut taken = core.write.taken.get();
+    taken.narrow += blocks;
+    core.write.taken.set(taken);
+    if taken.narrow < u64::from(band.rows) * u64::from(band.geometry.n()) / REQUEST_DIVISOR {
         return;
     }
     let is_half_used = |band: Rc<BandState>| band.writer.borrow().append_row() >= band.rows / 2;
-    if head.bands().all(is_half_used) {
-        taken.set(0);
+    if taken.wide * MIX_DIVISOR < taken.narrow {
+        core.write.taken.take();
+    } else if head.bands().all(is_half_used) {
+        core.write.taken.take();
         request_band(core, head);
     }
 }
@@ -67,6 +94,6 @@ pub(super) fn note_stripe(core: &Rc<Core>, band: &BandState, blocks: u64) {
 /// Records that the host head has opened a band. Narrow stripes that are spread over many need no head.
 pub(super) fn note_host_band(core: &Core) {
     if core.write.head(HeadId::Narrow).current.borrow().is_none() {
-        core.write.narrow_blocks.set(0);
+        core.write.taken.take();
     }
 }

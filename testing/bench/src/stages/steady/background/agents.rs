@@ -72,6 +72,9 @@ pub(super) fn measure(node: &Node, binary: &Path, plan: &Plan) -> Readings {
             rebuilds: 0,
             drive_out: None,
         };
+        // Each round of compaction yields only a few windows.
+        let limit = pace.limit * if work == Work::Compaction { 3 } else { 1 };
+        let pace = Pace { limit, ..pace };
         let loads = [("depth 1", SHALLOW_READS), ("quiet", QUIET)];
         beside::measure(&mut subject, work, work.name(), &loads, pace, readings);
     };
