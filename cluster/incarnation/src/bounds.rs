@@ -30,13 +30,14 @@ impl Bounds {
         }
     }
 
-    /// The volume to write a checkpoint, when the logs are too long together: the one with the longest.
+    /// The volume to write a checkpoint, when the logs are too long together: the one with the longest that has grown.
     pub(crate) fn longest_log<'a>(
         &self,
         engines: impl Iterator<Item = (&'a VolumeId, &'a Engine)> + Clone,
     ) -> Option<(VolumeId, Engine)> {
         let sum: u64 = engines.clone().map(|(_, engine)| engine.log_bytes()).sum();
-        let longest = engines.max_by_key(|(_, engine)| engine.log_bytes());
+        let grown = engines.filter(|(_, engine)| engine.has_log_grown());
+        let longest = grown.max_by_key(|(_, engine)| engine.log_bytes());
         longest
             .filter(|_| sum > self.log_bytes)
             .map(|(volume, engine)| (*volume, engine.clone()))

@@ -80,6 +80,8 @@ pub(crate) struct CheckpointState {
     merges_due: Cell<bool>,
     /// First run number of the published root's table blocks, if it has any.
     tables_from: Cell<u32>,
+    /// The value of `bytes` when the last root was published. It includes that root.
+    bytes_at_root: Cell<u64>,
     /// Roots may be written in version 5.
     may_share_tables: Cell<bool>,
     /// The published root's table blocks, if the next root may share them.
@@ -109,6 +111,7 @@ impl CheckpointState {
             merge_floor: Cell::new(NO_FLOOR),
             merges_due: Cell::new(false),
             tables_from: Cell::new(0),
+            bytes_at_root: Cell::new(0),
             may_share_tables: Cell::new(false),
             shared_tables: Cell::new(None),
             renews_tables: Cell::new(false),
@@ -159,6 +162,12 @@ pub(crate) fn describe(core: &Core, description: Description) {
 }
 
 impl Engine {
+    /// Whether the log has grown since the last root was published. Otherwise another root would hardly shorten it.
+    #[must_use]
+    pub fn has_log_grown(&self) -> bool {
+        self.0.checkpoint.bytes.get() > self.0.checkpoint.bytes_at_root.get()
+    }
+
     /// Lets roots with a long description share table blocks. Such roots have version 5, which needs cluster level 9.
     pub fn share_root_tables(&self) {
         self.0.checkpoint.may_share_tables.set(true);
@@ -419,6 +428,7 @@ async fn write_and_publish(core: &Rc<Core>, purpose: Purpose) -> Result<usize, V
     };
     let version = commit_root(core, update, purpose).await?;
     core.checkpoint.root.set((version, Some(pointer)));
+    core.checkpoint.bytes_at_root.set(core.checkpoint.bytes.get());
     accounted.published(core, usage);
     let has_more_to_cover = core.checkpoint.covered.published(&coverage, &freed);
     let tables_from = tables.as_ref().map_or(tables_from, SharedTables::run);

@@ -92,6 +92,22 @@ fn more_idle_volumes_add_no_periodic_work() {
 }
 
 #[test]
+fn roots_that_alone_exceed_the_bound_on_logs_are_not_written_again() {
+    let scene = Scene::new();
+    scene.start_periodic_work();
+    take_over(&scene.service);
+    for volume in (2..=10).map(VolumeId) {
+        add_volume(&scene.service, volume, PoolId(1));
+        take_over_volume(&scene.service, volume);
+    }
+    scene.follow();
+    scene.wait_until_idle();
+    let engines = Vec::from_iter((1..=10).map(|volume| scene.engine(VolumeId(volume))));
+    assert!(engines.iter().map(Engine::log_bytes).sum::<u64>() > NODE_LOG_BYTES);
+    assert!(engines.iter().all(|engine| engine.stats().checkpoints == 1));
+}
+
+#[test]
 fn a_read_a_change_of_the_map_and_a_silent_drive_each_make_a_volume_active() {
     let scene = Scene::new();
     scene.start_periodic_work();
