@@ -3,6 +3,7 @@
 //! Each mark is durable on the drive before the metadata service records it. So a drive whose mark is below the recorded
 //! one has lost writes.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -12,12 +13,15 @@ use weft_proto::deliberate::{Bug, planted};
 use weft_proto::id::DriveId;
 use weft_state::command::DriveCommand;
 use weft_state::{ClusterMap, Command, Refusal, Reply};
-use weft_volume::seams::Env;
+use weft_volume::seams::{Env, Timestamp};
 
 use crate::metadata::{Metadata, insist};
 
 /// Marks that a busy cluster records in a second, at most. A guess at what the metadata service does not notice.
 const MARKS_PER_SECOND_MAX: u32 = 16;
+
+/// A drive hangs once a read or write of its mark has taken this long. Drives that share a busy disk stall for seconds.
+const HUNG_AFTER: Duration = Duration::from_secs(10);
 
 /// Returns the shortest time between two marks of a drive.
 #[must_use]
@@ -37,6 +41,29 @@ pub enum MarkError {
     Refused(#[from] Refusal),
 }
 
+/// Tells whether a drive hangs. A mark follows every write of any agent, and takes no network.
+#[derive(Clone)]
+pub struct HangWatch {
+    env: Rc<dyn Env>,
+    waiting_since: Rc<Cell<Option<Timestamp>>>,
+}
+
+impl HangWatch {
+    /// Whether the drive has not completed a read or write of its mark for a long time.
+    #[must_use]
+    pub fn is_hung(&self) -> bool {
+        let since = self.waiting_since.get();
+        since.is_some_and(|since| self.env.now().since(since) >= HUNG_AFTER)
+    }
+
+    async fn time<T>(&self, io: impl Future<Output = T>) -> T {
+        self.waiting_since.set(Some(self.env.now()));
+        let output = io.await;
+        self.waiting_since.set(None);
+        output
+    }
+}
+
 /// Keeps the write mark of one drive.
 pub struct WriteMarks {
     drive: DriveId,
@@ -44,6 +71,7 @@ pub struct WriteMarks {
     metadata: Rc<dyn Metadata>,
     /// The recorded mark, once it is known.
     recorded: Option<u64>,
+    watch: HangWatch,
 }
 
 impl WriteMarks {
@@ -51,10 +79,20 @@ impl WriteMarks {
     pub fn new(drive: DriveId, env: Rc<dyn Env>, metadata: Rc<dyn Metadata>) -> Self {
         Self {
             drive,
+            watch: HangWatch {
+                env: Rc::clone(&env),
+                waiting_since: Rc::default(),
+            },
             env,
             metadata,
             recorded: None,
         }
+    }
+
+    /// Returns the watch on the drive's part of [`Self::advance`].
+    #[must_use]
+    pub fn watch(&self) -> HangWatch {
+        self.watch.clone()
     }
 
     /// Whether `device` is an older version of the drive. Changes nothing.
@@ -73,7 +111,7 @@ impl WriteMarks {
             // Another version of the drive may have a mark that was written and never recorded.
             None => (self.record(0).await?, 2),
         };
-        let found = write_mark::read(device).await?;
+        let found = self.watch.time(write_mark::read(device)).await?;
         // Before the new mark is written, which removes the evidence.
         if found < recorded && !planted(Bug::TrustOutdatedDrive) {
             tracing::error!(
@@ -88,7 +126,7 @@ impl WriteMarks {
         let mut mark = found;
         if !is_ahead {
             mark = found.max(recorded).saturating_add(step);
-            write_mark::write(device, mark).await?;
+            self.watch.time(write_mark::write(device, mark)).await?;
         }
         self.record(mark).await?;
         self.recorded = Some(mark);

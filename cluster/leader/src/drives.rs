@@ -320,6 +320,8 @@ struct Votes {
     users: usize,
     failing: usize,
     slow: usize,
+    /// The drive's own agent finds that it hangs. Owners of idle volumes count as users, and would outvote a busy one.
+    is_hung: bool,
 }
 
 /// Returns the votes on the drives that an observer uses or finds fault with.
@@ -331,6 +333,9 @@ fn count_votes(map: &ClusterMap, observers: &[&AgentReport]) -> BTreeMap<DriveId
             votes.users += 1;
             votes.failing += usize::from(observed.failing.contains(&drive));
             votes.slow += usize::from(observed.slow.contains(&drive));
+        }
+        for drive in &observed.hung {
+            votes.entry(*drive).or_default().is_hung = true;
         }
         for drive in &observed.unreachable {
             votes.entry(*drive).or_default().unreachable += 1;
@@ -357,7 +362,7 @@ impl Votes {
     }
 
     fn condition(&self) -> DriveCondition {
-        if self.is_outvoted() || 2 * self.failing > self.users {
+        if self.is_hung || self.is_outvoted() || 2 * self.failing > self.users {
             DriveCondition::Unreachable
         // Users with little I/O notice no slowness, so two witnesses are enough.
         } else if self.slow > 0 && (self.slow > 1 || self.users <= 3) {

@@ -231,6 +231,9 @@ pub struct DriveObservations {
     pub unreachable: BTreeSet<DriveId>,
     /// Drives whose reads or writes fail or hang.
     pub failing: BTreeSet<DriveId>,
+    /// Local drives that complete no read or write of the agent itself.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub hung: BTreeSet<DriveId>,
     /// Drives that are far slower than their peers.
     pub slow: BTreeSet<DriveId>,
     /// Drives that are full or write-protected.

@@ -14,6 +14,7 @@ use weft_block::label::Overwrite;
 use weft_client::view;
 use weft_common::supervisor;
 use weft_incarnation::local_drive::{self, LocalTransport};
+use weft_incarnation::write_marks::HangWatch;
 use weft_proto::id::DriveId;
 use weft_proto::nvme::reservation::PersistChange;
 use weft_proto::units::{MIB, format_bytes};
@@ -163,6 +164,9 @@ impl LocalDrives {
         report.drives.on_one_disk = active.iter().filter_map(neighbour).collect();
         let unreserved = active.iter().filter(|(_, local)| local.lacks_reservation());
         report.drives.unreserved = unreserved.map(|(id, _)| *id).collect();
+        let is_hung = |local: &LocalDrive| local.hang_watch.borrow().as_ref().is_some_and(HangWatch::is_hung);
+        let hung = active.iter().filter(|(_, local)| is_hung(local));
+        report.drives.hung = hung.map(|(id, _)| *id).collect();
         report.drives.written_per_day = self.daily_writes.current();
         report.drives.devices = active
             .iter()
@@ -468,6 +472,7 @@ impl LocalDrives {
             local.grow(Overwrite::Forced).await?;
         }
         let marks = upkeep::check_write_mark(&self.records, known.id, local).await;
+        local.hang_watch.replace(Some(marks.watch()));
         let identity = self.records.identity;
         let transport = Rc::new(LocalTransport {
             namespace: namespace.clone(),

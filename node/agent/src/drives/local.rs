@@ -45,6 +45,8 @@ pub(crate) struct LocalDrive {
     foreign: Cell<Option<ForeignData>>,
     /// The drive's write mark at the time when the drive was opened.
     write_mark: u64,
+    /// Set while the drive is in service.
+    pub(super) hang_watch: RefCell<Option<weft_incarnation::write_marks::HangWatch>>,
     /// Whether the drive is in service, or is being put into service.
     pub(super) is_chosen: Cell<bool>,
     /// Whether the drive is a LUN that this server has reserved, or has found not to support reservations.
@@ -122,6 +124,7 @@ impl LocalDrive {
             label_lock: tokio::sync::Mutex::default(),
             foreign: Cell::new(foreign),
             write_mark,
+            hang_watch: RefCell::default(),
             is_chosen: Cell::new(false),
             is_reserved: Cell::new(false),
             is_unreservable: Cell::new(false),

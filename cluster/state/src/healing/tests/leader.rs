@@ -110,6 +110,23 @@ fn without_a_failure_to_spare_the_delay_is_short_except_in_maintenance() {
 }
 
 #[test]
+fn the_owners_of_idle_volumes_do_not_outvote_the_agent_whose_drive_hangs() {
+    let mut leader = Leader::new(5, geometry(2, 2));
+    for observed in &mut leader.observed {
+        observed.used = ids(&[1, 2, 3, 4, 5]);
+    }
+    leader.observed[0].failing = ids(&[3]);
+    leader.run(10);
+    assert_eq!(leader.drive(3).condition, DriveCondition::Normal);
+    leader.observed[2].hung = ids(&[3]);
+    leader.run(3);
+    assert_eq!(leader.drive(3).condition, DriveCondition::Unreachable);
+    leader.observed.fill(DriveObservations::default());
+    leader.run(1);
+    assert_eq!(leader.drive(3).condition, DriveCondition::Normal);
+}
+
+#[test]
 fn a_drive_is_unreachable_by_the_word_of_most_agents_and_not_of_one_that_is_cut_off() {
     let mut leader = Leader::new(5, geometry(2, 2));
     leader.observed[0].unreachable = ids(&[2, 3, 4, 5]);
