@@ -131,9 +131,7 @@ pub(crate) fn pending_rebalancing(map: &ClusterMap, health: &ClusterHealth) -> O
                 "rebalancing is paused in the pools of {name}, which is absent; `weft drive out {name}` gives the drive up"
             )
         }
-        None => {
-            "waiting for the owners to plan the rebalancing, which takes a minute after a restart".to_owned()
-        }
+        None => "waiting for the owners to plan the rebalancing, which can take a minute".to_owned(),
     })
 }
 

@@ -17,9 +17,10 @@ use weft_client::{Client, VolumeDetails, VolumeState};
 use weft_incarnation::recovery::Plan;
 use weft_metadata::client::MetadataClient;
 use weft_security::{Credential, Key};
-use weft_state::map::Phase;
+use weft_state::map::{Phase, Volume};
 use weft_state::redundancy::VolumeHealth;
 use weft_state::security::TrustList;
+use weft_state::services::SnapshotState;
 
 use protocol::{Progress, Step};
 pub use survey::Site;
@@ -184,9 +185,9 @@ fn compare_clocks<'a>(own: u64, clocks: impl Iterator<Item = (&'a str, u64)>) ->
     )))
 }
 
-/// Waits until every volume is served or lost. Returns the names of those that do not serve all their data.
+/// Waits until every volume is served with its snapshots, or lost. Returns the names of those that do not serve all their data.
 pub async fn wait_until_served(client: &Client) -> Result<Vec<String>, Error> {
-    let mut fewest = usize::MAX;
+    let mut fewest = (usize::MAX, 0);
     let mut progressed = Instant::now();
     loop {
         // The map also has the stores and the trash.
@@ -197,17 +198,23 @@ pub async fn wait_until_served(client: &Client) -> Result<Vec<String>, Error> {
             .filter(|volume| !matches!(volume.phase, Phase::Serving { .. }));
         let mut impaired = client.volumes().await?;
         impaired.retain(|details| !is_served(details));
-        let is_final = closed.clone().next().is_none() && impaired.iter().all(is_lost);
+        let is_impaired = |volume: &Volume| impaired.iter().any(|details| details.volume.id == volume.id);
+        let served = map.volumes.values().filter(|volume| !is_impaired(volume));
+        let unconfirmed = served
+            .flat_map(|volume| volume.services.snapshots.values())
+            .filter(|snapshot| snapshot.state == SnapshotState::Recovered)
+            .count();
+        let is_final = closed.clone().next().is_none() && impaired.iter().all(is_lost) && unconfirmed == 0;
         let unserved = closed.chain(impaired.iter().map(|details| &details.volume));
         let names = BTreeMap::from_iter(unserved.map(|volume| (volume.id, volume.name.clone())));
-        if names.len() < fewest {
-            fewest = names.len();
+        if (names.len(), unconfirmed) < fewest {
+            fewest = (names.len(), unconfirmed);
             progressed = Instant::now();
         }
         let lost = impaired
             .iter()
             .filter(|details| details.health == Some(VolumeHealth::Lost));
-        let timeout = if lost.count() == names.len() {
+        let timeout = if lost.count() == names.len() && unconfirmed == 0 {
             LOST_TIMEOUT
         } else {
             OPEN_TIMEOUT

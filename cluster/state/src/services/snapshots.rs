@@ -165,6 +165,14 @@ impl ClusterState {
         let volume = self.volume(volume)?;
         match volume.services.snapshots.get(&id) {
             Some(snapshot) if snapshot.is_ready() => Ok(snapshot),
+            Some(Snapshot {
+                name,
+                state: SnapshotState::Recovered,
+                ..
+            }) => Err(busy(format!(
+                "snapshot {}@{name} has been recovered, and its volume's owner has not confirmed it yet; try again",
+                volume.name
+            ))),
             Some(Snapshot { name, .. }) => Err(busy(format!(
                 "snapshot {}@{name} is still being taken; try again",
                 volume.name
