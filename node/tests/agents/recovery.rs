@@ -191,6 +191,7 @@ fn restored_data_directories_are_noticed_and_recovery_returns_the_newer_writes()
 
 #[test]
 fn a_cluster_is_recovered_from_its_drives_alone_with_a_server_missing() {
+    const SNAPSHOTS: usize = 30;
     let folder = folder();
     let mut agents = cluster(folder.path(), 4, 128);
     agents
@@ -207,6 +208,10 @@ fn a_cluster_is_recovered_from_its_drives_alone_with_a_server_missing() {
         .weft_ok(&["volume", "resize", "kept", "--size", "48MiB"])
         .unwrap();
     write(&agents, &kept, 0..96, 1);
+    for number in 0..SNAPSHOTS {
+        let name = format!("s{number}");
+        agents.weft_ok(&["snapshot", "create", "kept", &name]).unwrap();
+    }
     write(&agents, &kept, 32..48, 2);
     wait_for_catalogs(&agents, r#""volumes":[1]"#);
     let before = agents.weft_json(&["volume", "show", "kept"]).unwrap();
@@ -235,6 +240,12 @@ fn a_cluster_is_recovered_from_its_drives_alone_with_a_server_missing() {
     let (code, found) = recover(&agents, &["--yes"]);
     assert_eq!((code, results(&found)), (0, json!([["kept", "complete"]])));
     assert_eq!(found["missing_drives"], json!(["n4-drive1"]));
+    let snapshots = agents.weft_json(&["snapshot", "list"]).unwrap();
+    let snapshots = snapshots.as_array().unwrap().iter();
+    assert_eq!(
+        snapshots.filter(|shown| shown["ready"] == true).count(),
+        SNAPSHOTS
+    );
     let after = agents.weft_json(&["volume", "show", "kept"]).unwrap();
     for field in ["size_bytes", "subnqn", "allowed_hosts", "uuid", "block_bytes"] {
         let value = |shown: &Value| shown["info"].get(field).cloned().unwrap();
