@@ -5,6 +5,7 @@ mod contents;
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use weft_health::Code;
@@ -24,6 +25,9 @@ fn unpack(level: u32, directory: &Path) {
     tar::Archive::new(archive).unpack(directory).unwrap();
 }
 
+/// One secure cluster runs at a time. On two slow cores, the handshakes of several would time out.
+static SECURE_CLUSTER: Mutex<()> = Mutex::new(());
+
 /// A recorded cluster that runs again.
 struct Restored {
     agents: Agents,
@@ -31,6 +35,7 @@ struct Restored {
     snapshots: Vec<Image>,
     /// Keeps other test processes off the fixture's addresses.
     _claim: TcpListener,
+    _turn: Option<MutexGuard<'static, ()>>,
 }
 
 impl Restored {
@@ -52,6 +57,8 @@ impl Restored {
         fs::rename(state.join("boot"), state.join(boot.trim())).unwrap();
         change(directory);
 
+        let is_secure = directory.join("n1/data/security").exists();
+        let turn = is_secure.then(|| SECURE_CLUSTER.lock().unwrap_or_else(PoisonError::into_inner));
         let claim = loop {
             match TcpListener::bind((Ipv4Addr::new(subnet[0], subnet[1], subnet[2], 254), 7420)) {
                 Ok(claim) => break claim,
@@ -73,7 +80,7 @@ impl Restored {
             }
         }
         // The recorded credential expires a year after the recording.
-        if directory.join("n1/data/security").exists() {
+        if is_secure {
             let rescue = |agents: &Agents, node| {
                 let config = directory.join(format!("n{node}/agent.toml"));
                 agents
@@ -88,6 +95,7 @@ impl Restored {
             volumes,
             snapshots,
             _claim: claim,
+            _turn: turn,
         }
     }
 

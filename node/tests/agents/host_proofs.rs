@@ -113,10 +113,16 @@ fn a_name_is_not_enough_unless_an_operator_says_so() {
     assert_eq!(run(&agents, "host list")[0]["proof"], "address");
     on_host(async {
         let device = connect(&agents, &subnqn).await;
-        let elsewhere = format!("host secure {HOSTNQN} --from 192.0.2.1");
-        expect_refusal(&agents, &elsewhere, 4, "could not reconnect");
-        let elsewhere = format!("volume attach v --host {HOSTNQN} --from 192.0.2.1");
-        expect_refusal(&agents, &elsewhere, 4, "could not reconnect");
+        for command in ["host secure", "volume attach v --host"] {
+            let mut command = agents.command(&Vec::from_iter(command.split(' ')));
+            command.args([HOSTNQN, "--from", "192.0.2.1"]);
+            // The host stays connected only while this thread sends its keep-alives.
+            let refused = tokio::task::spawn_blocking(move || command.output()).await;
+            let refused = refused.unwrap().unwrap();
+            let said = String::from_utf8_lossy(&refused.stderr);
+            assert_eq!(refused.status.code(), Some(4), "{said}");
+            weft_message::assert_says!(said, "could not reconnect");
+        }
         write_chunk(&device, 0, 1).await.unwrap();
     });
     attached(&agents, "--no-authentication");
