@@ -1,7 +1,7 @@
 //! `weft bench services`: the volume of the `engine` stage with snapshots, encryption and compression, each beside one without.
 
 use std::rc::Rc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::runtime::LocalRuntime;
 use weft_block::memory::MemoryDrive;
@@ -15,8 +15,8 @@ use weft_volume::settings::Settings;
 use super::engine::{DEVICE_BYTES, GEOMETRY, RANDOM_READ, RANDOM_WRITE, VOLUME_BYTES};
 use crate::Node;
 use crate::fixture::world::World;
-use crate::load::device::{Clock, Load};
-use crate::measure::pairs::measure;
+use crate::load::device::{Clock, Load, Pattern};
+use crate::measure::pairs::{Window, measure};
 use crate::report::{Goal, Heading, Row};
 use crate::runner::{Output, Plan};
 
@@ -36,6 +36,7 @@ enum Feature {
 
 /// A volume in which every block is mapped. Each has its own runtime, so that its background work counts for it alone.
 struct Subject {
+    world: Rc<World>,
     engine: Engine,
     load: Load,
     runtime: LocalRuntime,
@@ -63,10 +64,20 @@ impl Subject {
         let load = Load::new(Rc::new(engine.clone()), Clock::Cpu);
         runtime.block_on(load.fill())?;
         Ok(Self {
+            world,
             engine,
             load,
             runtime,
         })
+    }
+
+    /// Runs `pattern` for `length`. A volume with snapshots fills the pool with garbage unless it is told that space is low.
+    fn window(&self, pattern: Pattern, length: Duration) -> anyhow::Result<Window> {
+        let start = Instant::now();
+        self.runtime.block_on(self.load.run_while(pattern, |done| {
+            self.world.update_low_space(&self.engine);
+            start.elapsed() < length || done == 0
+        }))
     }
 
     /// Returns the longest time that one of them took, in milliseconds.
@@ -89,7 +100,7 @@ impl Subject {
 pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Result<()> {
     plan.cores.pin_to_subject()?;
     for (title, feature, goal) in [
-        ("100 snapshots", Feature::Snapshots, 0.8),
+        ("100 snapshots", Feature::Snapshots, 0.85),
         ("encrypted", Feature::Encryption, 0.8),
         ("LZ4 on random data", Feature::Lz4, 0.9),
     ] {
@@ -106,7 +117,7 @@ pub(crate) fn run(node: &Node, plan: &Plan, output: &mut Output) -> anyhow::Resu
         }
         // Reads first: the writes soon cover the whole volume in the top layer.
         for (name, pattern) in [("read", RANDOM_READ), ("write", RANDOM_WRITE)] {
-            let window = |one: &Subject| one.runtime.block_on(one.load.run(pattern, plan.window));
+            let window = |one: &Subject| one.window(pattern, plan.window);
             let paired = measure(plan.pairs, || window(&plain), || window(&subject))?;
             let heading = Heading {
                 stage: "services",
