@@ -38,6 +38,7 @@ pub mod metrics;
 mod raft;
 #[cfg(not(fuzzing))]
 pub mod service;
+#[cfg(not(fuzzing))]
 pub mod status;
 mod store;
 #[cfg(all(feature = "testing", not(fuzzing)))]
