@@ -55,6 +55,22 @@ pub(crate) fn measure(
     Ok(paired)
 }
 
+/// Measures all `count` windows of the baseline and then those of the subject, each side after one window to warm up.
+pub(crate) fn measure_in_turn(
+    count: usize,
+    baseline: impl FnMut() -> anyhow::Result<Window>,
+    subject: impl FnMut() -> anyhow::Result<Window>,
+) -> anyhow::Result<Paired> {
+    fn turn(count: usize, mut side: impl FnMut() -> anyhow::Result<Window>) -> anyhow::Result<Vec<Window>> {
+        side()?;
+        (0..count).map(|_| side()).collect()
+    }
+    Ok(Paired {
+        baselines: turn(count, baseline)?,
+        subjects: turn(count, subject)?,
+    })
+}
+
 impl Window {
     /// Stands in for the baseline of a row that has none.
     pub(crate) fn none() -> Self {
@@ -119,5 +135,10 @@ mod tests {
         let paired = measure(3, || side('b'), || side('s')).unwrap();
         assert_eq!(*order.borrow(), "bsbssbbs");
         assert_eq!((paired.baselines.len(), paired.subjects.len()), (3, 3));
+
+        order.borrow_mut().clear();
+        let paired = measure_in_turn(2, || side('b'), || side('s')).unwrap();
+        assert_eq!(*order.borrow(), "bbbsss");
+        assert_eq!((paired.baselines.len(), paired.subjects.len()), (2, 2));
     }
 }

@@ -1,7 +1,7 @@
 //! Six whole agents with Raft, leases and preallocated drive files, and a 4+2 volume that is written in full.
 //!
 //! The kernel schedules all processes, as it does on a server. With `--against`, a second cluster of the other binary takes
-//! turns with this one.
+//! turns with this one, and each waits for the other's background work to end.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,7 +13,8 @@ use crate::fixture::agents::{self, NODES, check_memory};
 use crate::load::host::{Host, Idle};
 use crate::load::payload::noise;
 use crate::load::standard::{LOADS, Standard};
-use crate::measure::pairs::{Paired, Window, measure};
+use crate::measure::neighbour::Neighbour;
+use crate::measure::pairs::{Paired, Window, measure, measure_in_turn};
 use crate::node::{Agents, Node};
 use crate::report::{Goal, Heading, Row};
 use crate::runner::{Output, Plan};
@@ -48,6 +49,8 @@ struct Cluster {
     /// With one connection, and with two.
     hosts: [Host; 2],
     volume_bytes: u64,
+    /// The agents of the other build.
+    neighbour: Option<Neighbour>,
     /// CPU time of the control threads, and the length of all windows, since the last reset.
     control_time: Duration,
     window_time: Duration,
@@ -75,6 +78,10 @@ pub(crate) fn run(
         };
         let mut other = against.map(|binary| start(binary, "other")).transpose()?;
         let mut own = start(&own, "own")?;
+        if let Some(other) = &mut other {
+            own.neighbour = Some(Neighbour::new(other.processes().collect()));
+            other.neighbour = Some(Neighbour::new(own.processes().collect()));
+        }
         let heading = |workload: String, unit, goal: Option<Goal>| Heading {
             stage: "agents",
             workload: format!("{workload}, {state}"),
@@ -95,7 +102,13 @@ pub(crate) fn run(
                     .map_or(Ok(Window::none()), |other| other.window(load, plan.window))
                     .context("with the other program")
             };
-            let paired = measure(plan.pairs, baseline, || own.window(load, plan.window))?;
+            let subject = || own.window(load, plan.window);
+            // In a full pool, compaction is most of a write's cost. It must not catch up during the other build's windows.
+            let paired = if condition == Condition::Steady && load.reads < 100 {
+                measure_in_turn(plan.pairs, baseline, subject)?
+            } else {
+                measure(plan.pairs, baseline, subject)?
+            };
             output.row(Row::new(
                 heading(load.name(), load.unit(), against.and(goal(load))),
                 &paired,
@@ -171,6 +184,7 @@ impl Cluster {
             agents,
             hosts,
             volume_bytes,
+            neighbour: None,
             control_time: Duration::ZERO,
             window_time: Duration::ZERO,
         };
@@ -191,6 +205,9 @@ impl Cluster {
     }
 
     fn window(&mut self, load: Standard, length: Duration) -> anyhow::Result<Window> {
+        if let Some(neighbour) = &mut self.neighbour {
+            neighbour.wait_for_rest()?;
+        }
         let connections = load.depth.div_ceil(QUEUE_DEPTH_MAX);
         let (before, started) = (self.cpu_time(), std::time::Instant::now());
         let window = self.hosts[connections - 1].run(&load.workload(self.volume_bytes, connections), length);
@@ -204,10 +221,13 @@ impl Cluster {
         Ok(window)
     }
 
+    fn processes(&self) -> impl Iterator<Item = u32> {
+        (0..NODES).filter_map(|index| self.agents.process_id(index))
+    }
+
     /// Returns the CPU time of all agents, and of their control threads.
     fn cpu_time(&self) -> (Duration, Duration) {
-        let processes = (0..NODES).filter_map(|index| self.agents.process_id(index));
-        let times = processes.map(|process| {
+        let times = self.processes().map(|process| {
             (
                 crate::machine::process_time(process),
                 crate::machine::first_thread_time(process),
