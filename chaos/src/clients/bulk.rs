@@ -65,7 +65,8 @@ impl Bulk {
     /// Writes the first blocks of one volume again, one at a time, and returns the latencies.
     pub(crate) fn time_small_writes(&self, paths: &[SocketAddr]) -> anyhow::Result<Vec<Duration>> {
         on_this_thread(async {
-            let (hosts, mut latencies) = (self.connect(paths).await?, Vec::new());
+            let hosts = self.connect(paths).await?;
+            let mut latencies = Vec::new();
             for lba in self.blocks.clone().take(TIMED_WRITES) {
                 let started = Instant::now();
                 write(&hosts[0], &self.volumes[0], lba, 1).await?;
@@ -123,7 +124,8 @@ impl Bulk {
     ) -> anyhow::Result<Duration> {
         on_this_thread(async {
             let hosts = self.connect(paths).await?;
-            let (command, started) = (&command, Instant::now());
+            let command = &command;
+            let started = Instant::now();
             let passes = hosts.iter().zip(&self.volumes).map(|(host, volume)| {
                 let starts = self.blocks.clone().step_by(COMMAND_BLOCKS as usize).map(Ok);
                 stream::iter(starts)

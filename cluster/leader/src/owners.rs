@@ -1,7 +1,7 @@
 //! The leader's decisions to move volumes between live owners. Pure: the time and the reports come in with each call.
 //!
-//! In order of precedence, a volume leaves a draining node, leaves an owner that cannot run its filters, returns to the node
-//! that it is pinned to or to its preferred room, follows its hosts, and is spread to a node with fewer volumes.
+//! In order of precedence, a volume leaves a draining node, leaves an owner that lacks a filter, returns to the pinned node
+//! or the preferred room, follows the hosts, and is spread to a node with fewer volumes.
 //! `docs/design/metadata.md`, "Owners".
 
 pub(crate) mod tracked;

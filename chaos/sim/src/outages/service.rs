@@ -48,12 +48,16 @@ impl Outages<'_> {
 
     /// Whether every volume takes a write and returns all its blocks within `limit`, through whichever node owns it.
     pub(super) fn is_served_within(&self, limit: Duration) -> bool {
-        let (world, volumes) = (self.cluster.world(), self.cluster.plan.volumes);
+        let world = self.cluster.world();
+        let volumes = self.cluster.plan.volumes;
         let deadline = world.now().after(limit);
-        let (served, ended) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
+        let served = Rc::new(Cell::new(0));
+        let ended = Rc::new(Cell::new(0));
         for volume in 0..volumes {
-            let (cluster, host) = (Rc::clone(self.cluster), Rc::clone(self.host));
-            let (served, ended) = (Rc::clone(&served), Rc::clone(&ended));
+            let cluster = Rc::clone(self.cluster);
+            let host = Rc::clone(self.host);
+            let served = Rc::clone(&served);
+            let ended = Rc::clone(&ended);
             self.host.spawn(async move {
                 while cluster.world().now() < deadline {
                     let owner = cluster

@@ -14,6 +14,7 @@ use weft_proto::band::EpochGrant;
 use weft_proto::id::{DriveId, Epoch, SnapshotId, VolumeId};
 use weft_proto::units::BLOCK_BYTES;
 use weft_state::map::{Phase, Volume};
+use weft_state::model::Operation;
 use weft_state::redundancy::MissingDrives;
 use weft_state::salvage::{
     ByteRange, Loss, Outcome, RANGES_MAX, REASON_BYTES_MAX, SalvageCommand, SalvageRequest,
@@ -39,16 +40,20 @@ const PAUSE_FACTOR: u32 = 20;
 /// Time for which a dry run waits for drives that the map has in service.
 const PREVIEW_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn root_lost(map: &ClusterMap, is_store: bool) -> String {
+fn root_lost(map: &ClusterMap, volume: VolumeId) -> String {
     if map.needs_stale_side() {
         return "its root, which says where all its blocks lie, was on the lost drives; nothing was changed. Bring them back, \
                 or let `weft recover` open the data that the other drives had before they fell behind"
             .to_owned();
     }
-    let way_out = if is_store {
-        "delete the volumes that share its blocks, and restore them from backups"
-    } else {
+    let is_users = map
+        .volumes
+        .get(&volume)
+        .is_none_or(|volume| volume.allows(Operation::Change));
+    let way_out = if is_users {
         "delete the volume and restore it from a backup"
+    } else {
+        "delete the volumes that share its blocks, and restore them from backups"
     };
     format!(
         "its root, which says where all its blocks lie, was on the lost drives, so none of its data can be found; nothing was \
@@ -206,7 +211,7 @@ impl Ownership {
                     match opening.preview_salvage(request.drives.clone()).await {
                         Ok(loss) => return Some(Outcome::Done(loss_in_bytes(&loss))),
                         Err(error) if opening.has_lost_root(&error) => {
-                            return Some(Outcome::Failed(root_lost(&self.map(), volume.is_store())));
+                            return Some(Outcome::Failed(root_lost(&self.map(), volume.id)));
                         }
                         Err(error) => error,
                     }
@@ -317,10 +322,7 @@ impl Ownership {
             return;
         }
         let reason = if attempt.has_lost_root(error) {
-            root_lost(
-                &self.map(),
-                self.volume(grant.volume).is_some_and(|volume| volume.is_store()),
-            )
+            root_lost(&self.map(), grant.volume)
         } else {
             error.to_string()
         };
