@@ -11,6 +11,7 @@
  * @typedef {{name: string | null, ec: string, domain: string, usable_bytes: number, stored_bytes: number | null,
  *   outage_bytes: number | null, rebuild_room_bytes: number | null,
  *   free_for_hosts_bytes: number, guaranteed_bytes: number, too_few_domains: string | null, tiers?: Tiers,
+ *   growth_bytes_per_day: number | null, full_in_seconds: number | null,
  *   dedup?: {shared_bytes: number, store_bytes: number, saved_bytes: number}}} Capacity
  * @typedef {{fast_pool: string, fast_percent: number, host_written_bytes: number, fast_written_bytes: number,
  *   capacity_written_bytes: number}} Tiers

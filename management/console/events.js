@@ -114,7 +114,7 @@ export async function recentEvents(caller) {
 /** @param {import("./api.js").Caller} caller @param {Noun} noun @param {string} subject */
 export async function eventsOf(caller, noun, subject) {
   if (!maySeeAllPools(caller)) return () => null;
-  const own = (await readHistory()).filter((event) => event.subject === subject && (event.noun ?? noun) === noun);
+  const own = (await readHistory()).filter((event) => event.subject === subject && [noun, "finding"].includes(event.noun ?? noun));
   return () => eventsCard("Events", oneByOne(own.slice(-RECENT)), { subject });
 }
 

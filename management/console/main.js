@@ -10,6 +10,7 @@ import { badge, button, card, h, heading, muted, paragraph, present, prose, upda
 import { eventsPage } from "./events.js";
 import { drivePage, nodePage } from "./hardware.js";
 import { VERDICTS, verdict } from "./health.js";
+import { notificationsPage } from "./notifications.js";
 import { overviewPage } from "./overview.js";
 import { poolPage, poolsPage } from "./pools.js";
 import { replicationsPage } from "./replications.js";
@@ -45,6 +46,7 @@ const SECTIONS = new Map([
   ["replications", { title: "Replication", all: replicationsPage }],
   ["trash", { title: "Trash", all: trashPage }],
   ["events", { title: "Events", all: eventsPage, isFor: maySeeAllPools }],
+  ["notifications", { title: "Notifications", all: notificationsPage, isFor: maySeeAllPools }],
   ["nodes", { one: nodePage }],
   ["drives", { one: drivePage }],
 ]);

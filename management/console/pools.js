@@ -20,6 +20,19 @@ function fill(pool) {
   return bar(used, `Fill of pool ${pool.name}`, used > 0.9 ? "error" : used > 0.8 ? "warning" : "");
 }
 
+/** @param {Capacity} [pool] */
+function growth(pool) {
+  const perDay = pool?.growth_bytes_per_day ?? null;
+  return perDay === null ? "–" : `${perDay < 0 ? "−" : "+"}${bytes(Math.abs(perDay))}`;
+}
+
+/** @param {Capacity} [pool] */
+function fullIn(pool) {
+  const seconds = pool?.full_in_seconds ?? null;
+  if (seconds === null) return "–";
+  return seconds < 86_400 ? "under a day" : plural(Math.floor(seconds / 86_400), "day");
+}
+
 /** @param {Capacity} pool */
 export function capacity(pool) {
   return h("div", { class: "stack", "data-key": pool.name ?? "" },
@@ -27,6 +40,7 @@ export function capacity(pool) {
     h("div", { class: "figure" }, `${bytes(pool.free_for_hosts_bytes)} free`),
     fill(pool),
     muted(`${bytes(pool.stored_bytes)} stored of ${bytes(pool.usable_bytes)}`),
+    pool.growth_bytes_per_day !== null && muted(`Growth: ${growth(pool)} a day${pool.full_in_seconds === null ? "" : `. Full in ${fullIn(pool)}`}`),
     pool.guaranteed_bytes > 0 && muted(`${bytes(pool.guaranteed_bytes)} set aside for guaranteed volumes`),
     muted(`With a ${pool.domain === "rack" ? "rack" : "server"} down: ${bytes(pool.outage_bytes)}. Rebuild room: ${bytes(pool.rebuild_room_bytes)}`),
     pool.tiers && muted(describeTiers(pool.tiers)),
@@ -97,6 +111,8 @@ export async function poolsPage({ caller, status }) {
         ["#Volumes", (pool) => volumesLink({ pool: pool.name }, count(pool.volumes)), (pool) => pool.volumes],
         ["#Stored", (pool) => bytes(space(pool)?.stored_bytes), (pool) => space(pool)?.stored_bytes ?? null],
         ["#Free", (pool) => bytes(space(pool)?.free_for_hosts_bytes), (pool) => space(pool)?.free_for_hosts_bytes ?? null],
+        ["#Growth a day", (pool) => growth(space(pool)), (pool) => space(pool)?.growth_bytes_per_day ?? null],
+        ["#Full in", (pool) => fullIn(space(pool)), (pool) => space(pool)?.full_in_seconds ?? null],
         ["#Quota", (pool) => bytes(pool.quota_bytes || null), (pool) => pool.quota_bytes],
         ["#Trash", (pool) => (pool.trash_seconds ? interval(pool.trash_seconds) : "–"), (pool) => pool.trash_seconds],
       ],

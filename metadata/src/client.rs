@@ -398,6 +398,14 @@ impl MetadataClient {
         }
     }
 
+    /// Returns the receivers of notifications without their secrets, and the mutes.
+    pub async fn notifications(&self) -> Result<weft_state::notifications::NotifyStatus, ClientError> {
+        match self.query(Query::Notifications).await? {
+            QueryReply::Notifications(status) => Ok(status),
+            _ => Err(ClientError::Unexpected),
+        }
+    }
+
     /// Returns the secrets of all hosts and external targets.
     pub async fn host_secrets(&self) -> Result<weft_state::secrets::Secrets, ClientError> {
         match self.query(Query::HostSecrets).await? {

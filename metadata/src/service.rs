@@ -255,6 +255,7 @@ impl MetadataService {
             shared: Arc::clone(&shared),
             reports: Arc::clone(&reports),
             log: reader.timing(),
+            leads_since: Arc::default(),
         };
         let driver = driver::Driver {
             monitor: monitor.clone(),

@@ -32,7 +32,7 @@ pub struct Leader {
     pub raft: RaftView,
     /// The cluster time, in seconds since 1970.
     pub time: u64,
-    /// The number of clients' proposals that have changed the map.
+    /// The number of clients' proposals that have changed the map or the receivers of notifications.
     pub changes: u64,
 }
 
@@ -122,13 +122,15 @@ impl Metadata for Service {
         };
         let leader = &mut *self.lock();
         let version = leader.state.map.version;
+        let is_of_receivers = matches!(*command, weft_state::Command::Notify(_));
         let stamp = Caller::of(&request).stamp(leader.time, &command);
         command.set_request_time(stamp.time);
         let reply = match leader.state.map.check_not_shut_down(&command) {
             Ok(()) => leader.state.apply(command.stamped(leader.state.map.level, stamp)),
             Err(refusal) => Reply::Refused(refusal),
         };
-        leader.changes += u64::from(leader.state.map.version != version);
+        leader.changes +=
+            u64::from(leader.state.map.version != version || is_of_receivers && reply == Reply::Applied);
         let result = grpc::propose_reply::Result::Reply(envelope::seal(Kind::PROPOSAL, &reply));
         Ok(Response::new(grpc::ProposeReply {
             result: Some(result),

@@ -101,6 +101,8 @@ pub(crate) enum Query {
     VolumeSecrets(VolumeId),
     /// The secrets that have changed in this version of the map or later. Level 9.
     SecretsSince(MapVersion),
+    /// The receivers without their secrets, and the mutes. Level 9.
+    Notifications,
 }
 
 impl Query {
@@ -126,6 +128,9 @@ impl Query {
                         .map(|(holder, held)| (holder.clone(), held.clone()))
                         .collect(),
                 )
+            }
+            Self::Notifications => {
+                QueryReply::Notifications(state.notifications().status(weft_security::unix_now()))
             }
             Self::Status => QueryReply::Status(Box::new(status())),
             Self::Health => QueryReply::Health(Box::new(health())),
@@ -160,6 +165,8 @@ pub(crate) enum QueryReply {
     Health(Box<ClusterHealth>),
     /// To the queries for secrets.
     HostSecrets(weft_state::secrets::Secrets),
+    /// To [`Query::Notifications`].
+    Notifications(weft_state::notifications::NotifyStatus),
 }
 
 /// The Raft group and the space, for people and for metrics.

@@ -3,35 +3,12 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_message::{Message, Part, message};
+pub use weft_state::notifications::Severity;
 
 /// Most names in [`Check::subjects`].
 pub const SUBJECTS_MAX: usize = 100;
 /// Most names in a message.
 pub(crate) const NAMED_MAX: usize = 5;
-
-/// How much a check matters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum Severity {
-    /// Worth knowing. The cluster is still ok.
-    Note,
-    /// Hosts are served, and something needs attention.
-    Warning,
-    /// Hosts are affected, or data is damaged.
-    Error,
-}
-
-impl Severity {
-    /// Returns the name in JSON, metrics and tables.
-    #[must_use]
-    pub fn label(self) -> &'static str {
-        match self {
-            Self::Note => "note",
-            Self::Warning => "warning",
-            Self::Error => "error",
-        }
-    }
-}
 
 /// One finding, about one or more volumes, drives, nodes or pools.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -79,6 +56,27 @@ impl Check {
             subjects: Vec::new(),
             count: 1,
             causes: Vec::new(),
+        }
+    }
+
+    /// Returns the subjects, or one empty name for a check of the whole cluster.
+    pub(crate) fn named_subjects(&self) -> impl Iterator<Item = &str> {
+        let names = self.subjects.iter().map(String::as_str);
+        names.chain(self.subjects.is_empty().then_some(""))
+    }
+
+    /// Whether the check has more subjects than it lists.
+    pub(crate) fn is_truncated(&self) -> bool {
+        self.count > SUBJECTS_MAX
+    }
+
+    /// Returns the message with only one of the subjects.
+    pub(crate) fn about(&self, subject: &str) -> String {
+        let mut details = self.subjects.iter().zip(&self.details);
+        match details.find(|(name, detail)| *name == subject && !detail.is_empty()) {
+            _ if subject.is_empty() => self.message.clone(),
+            Some((_, detail)) => format!("{}: {subject} ({detail})", self.summary),
+            None => format!("{}: {subject}", self.summary),
         }
     }
 
@@ -166,6 +164,7 @@ codes! {
     DataDirNearlyFull = "data_dir_nearly_full", "nodes whose data directory is nearly full";
     PoolFull = "pool_full", "full pools, in which writes of new data fail with Capacity Exceeded";
     PoolNearlyFull = "pool_nearly_full", "nearly full pools";
+    PoolFullSoon = "pool_full_soon", "pools that will be full within about two weeks";
     PoolOvercommitted = "pool_overcommitted", "pools that are smaller than their volumes";
     PoolGeometry = "pool_geometry", "pools whose default erasure code does not fit";
     QuarantineLarge = "quarantine_large", "pools with much space in quarantine";
@@ -230,6 +229,7 @@ codes! {
     ReplicationBehind = "replication_behind", "replications that have missed a recovery point";
     ReplicationPointOld = "replication_point_old", "replications whose other site has stopped copying";
     AdapterDown = "adapter_down", "managed adapters that do not accept connections";
+    ReceiverFailing = "receiver_failing", "receivers that cannot be notified";
     NoTiebreaker = "no_tiebreaker", "the cluster has two servers and no witness, so no volume fails over if this voter fails";
 }
 
@@ -265,6 +265,7 @@ impl Code {
         Self::TooFewVoters,
         Self::PoolFull,
         Self::PoolNearlyFull,
+        Self::PoolFullSoon,
         Self::PoolOvercommitted,
         Self::PoolGeometry,
         Self::VolumeUnverified,
@@ -304,6 +305,7 @@ impl Code {
         Self::ReplicationBehind,
         Self::ReplicationPointOld,
         Self::AdapterDown,
+        Self::ReceiverFailing,
         Self::NoTiebreaker,
     ];
 }

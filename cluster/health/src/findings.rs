@@ -52,6 +52,7 @@ fn causes_of_the_same_subject(code: Code) -> &'static [Code] {
         | C::WritesWaitForSpace
         | C::RebuildRoomUsed
         | C::OutageCapacity
+        | C::PoolFullSoon
         | C::SharedOvercommitted => &[C::PoolFull, C::PoolNearlyFull],
         C::ScheduleStalled | C::ScrubOverdue | C::BackupFailed => UNSERVED,
         C::BackupOverdue => &[C::BackupFailed],

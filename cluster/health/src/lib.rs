@@ -1,20 +1,23 @@
 //! The health of a cluster: whether its data is safe, and what an operator should do (`docs/operating/health.md`).
 //!
-//! The leader computes the health on request, from the state and the agents' reports. It takes no action on the result.
+//! The leader computes the health from the state and the agents' reports. It only records the result and tells the operator.
 
 pub mod voters;
 
 mod adapters;
 mod backups;
+mod changes;
 mod check;
 mod dedup;
 mod drives;
 mod findings;
 mod fitness;
+mod growth;
 mod nodes;
 mod outage;
 mod pools;
 mod protection;
+mod receivers;
 mod replication;
 mod restricted;
 mod rooms;
@@ -25,6 +28,7 @@ mod shutdown;
 mod tiers;
 mod tolerance;
 mod volumes;
+mod watcher;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -53,6 +57,7 @@ pub use findings::CheckGroup;
 pub use outage::missing_spare;
 pub use tiers::TierStatus;
 pub use tolerance::Tolerance;
+pub use watcher::{SETTLE, Watcher};
 
 /// The verdict on a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
@@ -237,7 +242,8 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
     nodes::check_releases(map, reports, &mut found);
     security::check(state, unix_now, &mut found);
     secrets::check(map, &mut found);
-    let pools = pools::assess_all(state, reports, &mut found);
+    receivers::check(state.notifications(), &mut found);
+    let pools = pools::assess_all(state, reports, unix_now, &mut found);
     let tiers = tiers::assess_all(state, &volumes.volumes, &mut found);
     let savings = dedup::assess_all(state, &volumes.volumes, &pools, &mut found);
     shutdown::check(map, reports, &mut found);
@@ -269,10 +275,11 @@ pub fn assess_scope(
         let margins = Margins::new(map, reports, voters_to_spare);
         let (volumes, protection) = assess_data(state, &chosen, reports, margins, unix_now, &mut found);
         let pools = map.pools.values().filter(|_| scope.has_pools);
-        let pools = pools.map(|pool| (pool.id, state.pool_capacity(pool, reports)));
+        let mut pools = BTreeMap::from_iter(pools.map(|pool| (pool.id, state.pool_capacity(pool, reports))));
+        growth::forecast(state, &mut pools, unix_now);
         ClusterHealth {
             protection,
-            ..ClusterHealth::new(found, volumes, pools.collect())
+            ..ClusterHealth::new(found, volumes, pools)
         }
     };
     if !scope.has_pools {

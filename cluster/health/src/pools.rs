@@ -14,8 +14,9 @@ use weft_state::model::Operation;
 use weft_state::report::{Reports, owner_report};
 use weft_state::{ClusterMap, ClusterState};
 
-use super::check::{Code, Severity, list};
+use super::check::{Code, Severity, format_seconds, list};
 use super::findings::Findings;
+use super::growth::{self, DAY};
 use super::outage::causes_of_outage;
 
 /// From here on a pool is nearly full, and compaction gets expensive.
@@ -29,21 +30,24 @@ const QUARANTINE_LARGE_MIB: u64 = 64;
 pub(crate) fn assess_all(
     state: &ClusterState,
     reports: &Reports,
+    unix_now: u64,
     found: &mut Findings,
 ) -> BTreeMap<PoolId, PoolCapacity> {
-    let mut capacities = BTreeMap::new();
+    let pools = state.map.pools.values();
+    let mut capacities = BTreeMap::from_iter(pools.map(|pool| (pool.id, state.pool_capacity(pool, reports))));
+    growth::forecast(state, &mut capacities, unix_now);
     for pool in state.map.pools.values() {
-        let capacity = state.pool_capacity(pool, reports);
+        let capacity = capacities[&pool.id];
         // A pool without volumes is only a view of drives that other pools may fill.
         if capacity.provisioned_bytes > 0 {
             let advice = || advice(state, pool, reports);
             check_capacity(state, pool, &capacity, advice, found);
+            check_growth(state, pool, &capacity, advice, found);
             check_failures(&state.map, pool, &capacity, advice, found);
             check_volumes(state, pool, reports, found);
             check_quarantine(state, pool, found);
         }
         check_geometry(&state.map, pool, found);
-        capacities.insert(pool.id, capacity);
     }
     capacities
 }
@@ -98,6 +102,37 @@ fn check_capacity(
             message!("add drives (`weft drive add`) before hosts fill their volumes")
         };
         found.add(Code::PoolOvercommitted, severity, name, &detail, &action);
+    }
+}
+
+fn check_growth(
+    state: &ClusterState,
+    pool: &Pool,
+    capacity: &PoolCapacity,
+    advice: impl Fn() -> Message,
+    found: &mut Findings,
+) {
+    let recorded = state.notifications().findings.get(Code::PoolFullSoon.label());
+    // The finding ends later than it begins, so that the daily rise and fall of the data does not make it flap.
+    let days = if recorded.is_some_and(|pools| pools.contains_key(&pool.name)) {
+        17
+    } else {
+        14
+    };
+    if let Some(seconds) = capacity.full_in_seconds.filter(|seconds| *seconds <= days * DAY) {
+        let detail = format!(
+            "{} left, for {}",
+            format_bytes(capacity.free_bytes),
+            format_seconds(seconds)
+        );
+        let finding = found.add(
+            Code::PoolFullSoon,
+            Severity::Warning,
+            &pool.name,
+            &detail,
+            advice(),
+        );
+        finding.because(causes_of_outage(&state.map, pool));
     }
 }
 

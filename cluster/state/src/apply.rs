@@ -11,6 +11,7 @@ impl ClusterState {
     /// Applies one committed command. A refusal changes nothing.
     pub fn apply(&mut self, command: Command) -> Reply {
         self.journal = Derived::default();
+        self.drafts.0.clear();
         if let Command::Record(record) = command {
             return self.record(*record);
         }
@@ -181,6 +182,7 @@ impl ClusterState {
             Command::Secret(command) => self.change_secrets(command),
             Command::Shutdown(command) => Ok(self.change_shutdown(command)),
             Command::Stop(command) => self.change_stop(command),
+            Command::Notify(command) => self.change_notifications(command),
             Command::Host(command) => self.change_hosts(command),
             Command::Service(command) => self.change_services(command),
             Command::Placement(command) => self.change_placement(command),

@@ -9,6 +9,7 @@ pub(crate) mod history;
 pub(crate) mod hosts;
 mod level;
 pub(crate) mod nodes;
+pub(crate) mod notifications;
 pub(crate) mod pools;
 pub(crate) mod recovery;
 pub(crate) mod replication;
@@ -394,6 +395,8 @@ pub enum Command {
     Host(HostCommand),
     /// Takes or ends the reservation to stop nodes. Level 7.
     Stop(StopCommand),
+    /// Changes the receivers of notifications, or records what they are told. Level 9.
+    Notify(notifications::NotifyCommand),
     /// A command with an operator's consent that it lowers the protection or the retention of volumes. Level 8.
     Consented(Box<Command>),
     /// The owner has stopped its engine without a final root, and gives the next epoch to `to`, which replays the log.

@@ -129,6 +129,7 @@ impl StateCopy {
             layouts: _,
             touched: _,
             journal: _,
+            drafts: _,
             sums: _,
             shapes: _,
         } = from;

@@ -15,7 +15,7 @@ mod services;
 #[cfg(test)]
 mod tests;
 
-use crate::command::history::{VolumeHealth, bounded};
+use crate::command::history::bounded;
 use crate::replay::OldFeature;
 use crate::security::shares::oldest_of_busiest;
 use crate::state::history::{AUTOMATIC_EVENTS_MAX, OPERATOR_EVENTS_MAX};
@@ -25,6 +25,7 @@ pub use crate::command::Record;
 pub use crate::command::history::{
     ACTOR_BYTES_MAX, Actor, Cause, MoveCause, Observation, Sender, Stamp, VolumeCondition,
 };
+pub(crate) use crate::state::history::Draft;
 pub use crate::state::history::{Event, Head, History};
 
 /// Most events that are kept in all.
@@ -54,33 +55,6 @@ impl Command {
             return self;
         }
         Self::Record(Box::new(Record { stamp, command: self }))
-    }
-}
-
-/// An event without its sequence number and time.
-struct Draft {
-    kind: &'static str,
-    noun: String,
-    subject: String,
-    message: String,
-    health: Option<VolumeHealth>,
-    cause: Option<&'static str>,
-    /// Replaces the stamp's actor.
-    actor: Option<Actor>,
-}
-
-impl Draft {
-    /// `kind` is the code, and the message reads "`noun` `subject` `predicate`".
-    fn new(kind: &'static str, noun: &str, subject: &str, predicate: &str) -> Self {
-        Self {
-            kind,
-            noun: noun.to_owned(),
-            subject: subject.to_owned(),
-            health: None,
-            message: format!("{noun} {subject} {predicate}"),
-            cause: None,
-            actor: None,
-        }
     }
 }
 
@@ -117,6 +91,7 @@ impl ClusterState {
             ));
         }
         drafts.extend(secrets::between(&before, &self.map));
+        drafts.append(&mut self.drafts.0);
         for observation in &stamp.observations {
             drafts.extend(head.observe(&self.map, observation));
         }
@@ -140,10 +115,11 @@ impl ClusterState {
             time: stamp.time,
             kind: draft.kind.to_owned(),
             noun: Some(draft.noun),
-            subject: draft.subject,
+            subject: bounded(&draft.subject, MESSAGE_BYTES_MAX),
             health: draft.health,
             message: bounded(&draft.message, MESSAGE_BYTES_MAX),
             cause: draft.cause.map(str::to_owned),
+            code: draft.code,
             address: actor.as_ref().and_then(|actor| actor.address.clone()),
             actor: actor.map(|actor| actor.name),
         });

@@ -117,6 +117,8 @@ features! {
         SnapshotChanges,
         /// During an outage new bands of any pool share servers and racks, and then have less parity.
         Outages,
+        /// The history has the findings of health, and receivers are told of them.
+        Notifications,
     }
 }
 

@@ -23,6 +23,7 @@
 //! - [`rule`]: which drives a band may use together; [`classes`]: which drives a pool takes; [`tiers`]: fast pools and moves;
 //! - [`rooms`]: clusters of two rooms or two servers;
 //! - [`admission`], [`reserve`], [`capacity`]: who gets a pool's space, and how much hosts can write;
+//! - [`notifications`]: the findings that the history has, and the receivers that are told of them;
 //! - [`events`]: the cluster's recent history; [`report`]: what agents tell the leader outside the log;
 //! - [`delta`]: how agents follow the map without copying it; [`scope`]: the part of the map that a client asks for;
 //! - [`invariants`]: what is true after every command, each as one function.
@@ -53,6 +54,7 @@ pub mod level;
 pub mod map;
 pub mod model;
 pub mod names;
+pub mod notifications;
 pub mod recovery;
 pub mod redundancy;
 pub mod report;

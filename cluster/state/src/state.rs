@@ -52,6 +52,9 @@ pub struct ClusterState {
     pub(crate) touched: Touched,
     #[serde(skip)]
     pub(crate) journal: Derived<Journal>,
+    /// The events that the present command has named itself, because no change of the map shows them.
+    #[serde(skip)]
+    pub(crate) drafts: Derived<Vec<history::Draft>>,
     #[serde(skip)]
     pub(crate) sums: Derived<Sums>,
     #[serde(skip)]

@@ -25,7 +25,7 @@ pub(crate) fn routes() -> Router {
         "image/svg+xml": "icon.svg";
         "text/javascript": "address.js" "advice.js" "api.js" "backup-schedules.js" "backups.js" "chart.js" "dialogs.js" "dom.js"
             "events.js" "fields.js" "format.js" "hardware.js" "health.js" "history.js" "labels.js" "links.js"
-            "listing.js" "main.js" "overview.js" "pools.js" "replications.js" "roles.js" "snapshot-schedules.js"
+            "listing.js" "main.js" "notifications.js" "overview.js" "pools.js" "replications.js" "roles.js" "snapshot-schedules.js"
             "snapshots.js" "tasks.js" "trash.js" "volume.js" "volumes.js";
     };
     files

@@ -47,15 +47,18 @@ const PREFIX: &str = "/api/v1";
 /// Returns a backup repository with its keys, or why it cannot be used. It may read files.
 pub type OpenBackups = Box<dyn Fn() -> weft_client::Result<Backups> + Send + Sync>;
 
+/// Returns the agent's backup repositories by name, which a reload of its configuration changes.
+pub type Repositories = Box<dyn Fn() -> BTreeMap<String, OpenBackups> + Send + Sync>;
+
 /// What all requests share.
 struct Service {
     authenticator: Arc<Authenticator>,
-    repositories: BTreeMap<String, OpenBackups>,
+    repositories: Repositories,
     jobs: tasks::Jobs,
 }
 
-/// Returns the routes of the REST API and the console. `repositories` are the backup repositories by name.
-pub fn routes(authenticator: Arc<Authenticator>, repositories: BTreeMap<String, OpenBackups>) -> Router {
+/// Returns the routes of the REST API and the console.
+pub fn routes(authenticator: Arc<Authenticator>, repositories: Repositories) -> Router {
     request::register_counters("rest");
     let service = Arc::new(Service {
         authenticator,

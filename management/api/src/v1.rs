@@ -8,6 +8,7 @@ mod drives;
 mod hosts;
 mod images;
 mod nodes;
+mod notifications;
 mod pools;
 mod replications;
 mod secrets;
@@ -40,6 +41,7 @@ pub(crate) fn operations() -> Vec<Operation> {
         backups::operations,
         backup_schedules::operations,
         replications::operations,
+        notifications::operations,
         tasks::operations,
     ];
     nouns

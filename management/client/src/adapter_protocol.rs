@@ -95,6 +95,23 @@ pub struct Status {
     pub attachments: Vec<AttachmentStatus>,
 }
 
+impl Status {
+    /// Counts the attachments that have a virtual machine, and no usable path to their volume.
+    #[must_use]
+    pub fn guests_without_path(&self) -> usize {
+        let guests = self
+            .attachments
+            .iter()
+            .filter(|attachment| attachment.guest_connected);
+        guests
+            .filter(|guest| guest.paths.iter().all(|path| !path.usable))
+            .count()
+    }
+}
+
+/// The control socket of a server's adapter, unless its operator names another.
+pub const CONTROL_SOCKET: &str = "/run/weft-adapter/control.sock";
+
 /// The state of an adapter's management port.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Management {

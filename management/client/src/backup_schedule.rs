@@ -144,7 +144,7 @@ impl Client {
     }
 
     async fn check_configured(&self, map: &ClusterMap, repository: &str) -> Result<()> {
-        let hint = "add its name and location under [[api.repository]] in the agents' configuration, and restart them";
+        let hint = "add its name and location under [[api.repository]] in the agents' configuration, and run `systemctl reload weft` there";
         if validate::name("repository name", repository).is_err() {
             return Err(
                 Error::invalid("a schedule takes the name of a repository, and no location").with_hint(hint),

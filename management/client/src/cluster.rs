@@ -99,6 +99,10 @@ pub struct PoolStatus {
     pub usable_bytes: u64,
     /// Host data that is stored; `None` if the leader's release does not report it.
     pub stored_bytes: Option<u64>,
+    /// Host data by which the pool grows in a day; `None` until the pool has two days of history.
+    pub growth_bytes_per_day: Option<i64>,
+    /// The time until the pool is full; `None` if the pool does not grow, is full, or lasts ten years.
+    pub full_in_seconds: Option<u64>,
     /// The part of `usable_bytes` that a rebuild would need; `None` if the pool plans no rebuild room, or has no spare
     /// failure domain.
     pub rebuild_room_bytes: Option<u64>,
@@ -271,6 +275,8 @@ impl PoolStatus {
             reserved_bytes: space.reserve_mib() << 20,
             usable_bytes: capacity.map_or(space.usable_bytes(), |capacity| capacity.total_bytes),
             stored_bytes: capacity.map(|capacity| capacity.stored_bytes),
+            growth_bytes_per_day: capacity.and_then(|capacity| capacity.growth_bytes_per_day),
+            full_in_seconds: capacity.and_then(|capacity| capacity.full_in_seconds),
             rebuild_room_bytes: capacity.and_then(PoolCapacity::rebuild_room_bytes),
             outage_bytes: capacity.and_then(|capacity| capacity.outage_bytes),
             worst_outage_bytes: capacity.and_then(|capacity| capacity.worst_outage_bytes),

@@ -10,7 +10,7 @@ use tonic::transport::Channel;
 use weft_message::message;
 use weft_proto::contents::{checksum, is_zero};
 use weft_proto::grpc::admin::data_client::DataClient;
-use weft_proto::grpc::admin::{ListChangesRequest, ReadRequest, WriteRequest};
+use weft_proto::grpc::admin::{ListChangesRequest, Range, ReadRequest, WriteRequest};
 use weft_proto::id::{SnapshotId, VolumeId};
 use weft_state::Scope;
 use weft_state::map::Volume;
@@ -182,15 +182,32 @@ impl Contents {
     /// # Errors
     /// `Refused` if the volume is locked. `Other` if data is lost.
     pub async fn read(&self, range: ByteRange) -> Result<Vec<u8>> {
+        self.read_ranges(range, Vec::new()).await
+    }
+
+    /// Reads `ranges`, which add up to at most [`CHUNK_BYTES`], and returns their contents one after the other. The cluster
+    /// must be at level 9: an older owner would read another range.
+    pub async fn read_scattered(&self, ranges: &[ByteRange]) -> Result<Vec<u8>> {
+        let length = ranges.iter().map(|range| range.length).sum();
+        let ranges = ranges
+            .iter()
+            .map(|&ByteRange { offset, length }| Range { offset, length });
+        self.read_ranges(ByteRange { offset: 0, length }, ranges.collect())
+            .await
+    }
+
+    async fn read_ranges(&self, range: ByteRange, scattered: Vec<Range>) -> Result<Vec<u8>> {
         let request = ReadRequest {
             volume_id: self.volume.0,
             snapshot: self.snapshot.map_or(0, |id| id.0),
             offset: range.offset,
             length: range.length,
             accepts_zeroes: true,
+            scattered,
         };
+        let request = &request;
         let read = |mut owner: DataClient<Channel>| async move {
-            let reply = owner.read(request).await?.into_inner();
+            let reply = owner.read(request.clone()).await?.into_inner();
             let contents = reply.into_contents(range.offset, range.length as usize);
             contents
                 .map(tonic::Response::new)

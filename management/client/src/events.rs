@@ -26,6 +26,8 @@ pub struct Event {
     pub message: String,
     /// A stable code for the cause, in events of the kinds `owner_changed` and `node_down`.
     pub cause: Option<String>,
+    /// The code of the health check, in events whose kind starts with `finding_`.
+    pub code: Option<String>,
     /// The volume's new health, in events of the kind `volume_health_changed`.
     pub health: Option<VolumeHealth>,
     /// The name of the client's credential, or in an open cluster its `user@host`; `None` if the cluster acted by itself.
@@ -44,6 +46,7 @@ impl From<events::Event> for Event {
             subject: stored.subject,
             message: stored.message,
             cause: stored.cause,
+            code: stored.code,
             health: stored.health,
             actor: stored.actor,
             address: stored.address,
@@ -58,6 +61,8 @@ pub struct EventQuery {
     pub subject: Option<String>,
     /// The first events after this sequence number; `None` for the latest events.
     pub after: Option<u64>,
+    /// Only events from this cluster time on, in seconds since 1970.
+    pub since: Option<u64>,
     /// The most events to return, from 1 to the number that the cluster keeps.
     pub limit: usize,
 }
@@ -69,6 +74,7 @@ impl EventQuery {
         Self {
             subject: None,
             after: None,
+            since: None,
             limit,
         }
     }
@@ -99,7 +105,7 @@ impl Client {
         if query.after.is_none() {
             self.map_without_volumes().await?;
         }
-        let fetched = if query.subject.is_some() {
+        let fetched = if query.subject.is_some() || query.since.is_some() {
             EVENTS_MAX
         } else {
             query.limit
@@ -123,6 +129,7 @@ impl EventPage {
                 .as_ref()
                 .is_none_or(|subject| *subject == event.subject)
         });
+        events.retain(|event| Some(event.time) >= query.since);
         if query.after.is_none() {
             events.drain(..events.len().saturating_sub(query.limit));
         } else if events.len() > query.limit {

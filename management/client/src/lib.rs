@@ -58,6 +58,7 @@ pub mod libvirt;
 mod maintenance;
 mod membership;
 mod node;
+mod notify;
 mod out;
 mod owners;
 pub mod parse;
@@ -134,9 +135,12 @@ pub use keys::{KeyStatus, NodeKeys};
 pub use maintenance::{MAINTENANCE_MAX, Maintenance, StopVerdict};
 pub use membership::{InitSpec, Membership};
 pub use node::{NodeDetails, NodeSummary, Removed};
+pub use notify::{ReceiverSpec, ReceiverTest};
 pub use out::Marked;
 pub use polling::poll_interval;
-pub use pool::{ChangedPool, CreatedPool, DeletedPool, FastPoolSpec, PoolChange, PoolSpec, PoolSummary};
+pub use pool::{
+    ChangedPool, CreatedPool, DeletedPool, FastPoolSpec, PoolChange, PoolSpec, PoolSummary, PoolUsage,
+};
 pub use protection::{GapInfo, ProtectionInfo};
 pub use qos::QosChange;
 pub use rebuild::RebuildStatus;
@@ -148,14 +152,14 @@ pub use replication::{
 };
 pub use rooms::Stretch;
 pub use salvage::{PendingSalvage, SalvageReport};
-pub use scrape::{ScrapeAuthority, ScrapeTargets};
+pub use scrape::{ScrapeAuthority, ScrapeTargets, adapter_job};
 pub use scrub::{ScrubStatus, StartedScrub};
 pub use secrets::{AgentHost, RevealedSecrets, SecretSummary, parse_secret};
 pub use security::{FIRST_ADMINISTRATOR, NodeSecurity, SecurityChange, SecurityStatus};
 pub use selection::SelectorScheduleInfo;
 pub use settings::{ClusterSettings, SettingsChange};
 pub use shutdown::{SHUTDOWN_GRACE, SHUTDOWN_GRACE_MAX, ShutdownOutcome};
-pub use snapshot::{Reference, ScheduleInfo, SnapshotInfo};
+pub use snapshot::{DeletedSnapshots, Reference, ScheduleInfo, SnapshotInfo};
 pub use stop_reservation::{StopRelease, StopReservationInfo};
 pub use support::{AgentDump, SupportBundle};
 pub use text::{format_bytes, format_count, format_duration, format_names, unix_now};

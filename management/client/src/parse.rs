@@ -130,6 +130,62 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
+/// A point in time, as people name it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Moment {
+    /// So long ago.
+    Ago(Duration),
+    /// A time, in seconds since 1970.
+    At(u64),
+    /// A day in UTC, by its first second since 1970.
+    Day(u64),
+}
+
+impl Moment {
+    /// Returns the moment's first second since 1970, if the time is `now`.
+    #[must_use]
+    pub fn start(self, now: u64) -> u64 {
+        match self {
+            Self::Ago(age) => now.saturating_sub(age.as_secs()),
+            Self::At(time) | Self::Day(time) => time,
+        }
+    }
+
+    /// Returns the moment's last second since 1970, if the time is `now`.
+    #[must_use]
+    pub fn end(self, now: u64) -> u64 {
+        match self {
+            Self::Day(start) => start + 86_399,
+            Self::Ago(_) | Self::At(_) => self.start(now),
+        }
+    }
+}
+
+/// Parses an age such as `12h`, a date, or a date with a time. A time without an offset is in UTC, as Weft prints times.
+pub fn moment(text: &str) -> Result<Moment, String> {
+    let text = text.trim();
+    if let Ok(age) = duration(text.trim_end_matches(" ago")) {
+        return Ok(Moment::Ago(age));
+    }
+    let parse = || {
+        let pieces = jiff::fmt::temporal::Pieces::parse(text).ok()?;
+        let offset = pieces.to_numeric_offset().unwrap_or(jiff::tz::Offset::UTC);
+        let time = pieces.date().to_datetime(pieces.time().unwrap_or_default());
+        let seconds = u64::try_from(offset.to_timestamp(time).ok()?.as_second()).ok()?;
+        Some(
+            pieces
+                .time()
+                .map_or(Moment::Day(seconds), |_| Moment::At(seconds)),
+        )
+    };
+    parse().ok_or_else(|| {
+        format!(
+            "`{}` is not a time: use an age such as 12h, or a time such as 2027-01-09 or 2027-01-09T22:00+01:00",
+            escape(text)
+        )
+    })
+}
+
 /// Adds the terms of a duration one by one, because humantime panics if their nanoseconds carry beyond 2^64 seconds.
 fn sum_of_terms(mut text: &str) -> Option<Duration> {
     let mut sum = Duration::ZERO;

@@ -33,6 +33,19 @@ pub struct PoolSummary {
     pub volumes: usize,
     /// The pool in its documented JSON shape.
     pub info: PoolInfo,
+    /// How full the pool is. Only [`Client::pools_with_usage`] sets it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub usage: Option<PoolUsage>,
+}
+
+/// How full a pool is, and how fast it fills. The fields are those of [`PoolStatus`](crate::PoolStatus).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[expect(missing_docs, reason = "`PoolStatus` describes the fields")]
+pub struct PoolUsage {
+    pub stored_bytes: u64,
+    pub free_for_hosts_bytes: u64,
+    pub growth_bytes_per_day: Option<i64>,
+    pub full_in_seconds: Option<u64>,
 }
 
 /// A pool to create.
@@ -236,6 +249,21 @@ impl Client {
             .collect())
     }
 
+    /// Lists the pools with their usage, which the leader has to add up over all volumes.
+    pub async fn pools_with_usage(&self) -> Result<Vec<PoolSummary>> {
+        let mut pools = self.pools().await?;
+        let capacities = self.assessment_of_pools(&[]).await?.pools;
+        for summary in &mut pools {
+            summary.usage = capacities.get(&summary.pool.id).map(|capacity| PoolUsage {
+                stored_bytes: capacity.stored_bytes,
+                free_for_hosts_bytes: capacity.free_bytes,
+                growth_bytes_per_day: capacity.growth_bytes_per_day,
+                full_in_seconds: capacity.full_in_seconds,
+            });
+        }
+        Ok(pools)
+    }
+
     /// Returns one pool.
     pub async fn pool(&self, name: &str) -> Result<PoolSummary> {
         let (map, counts) = self.map_and_counts().await?;
@@ -427,6 +455,7 @@ impl PoolSummary {
     pub(crate) fn new(map: &ClusterMap, counts: &VolumeCounts, pool: &Pool) -> Self {
         let info = PoolInfo::new(map, counts, pool);
         Self {
+            usage: None,
             pool: pool.clone(),
             volumes: info.volumes,
             info,

@@ -63,6 +63,15 @@ impl ScrapeTargets {
     }
 }
 
+/// Returns the item of `scrape_configs` for adapters on servers without an agent.
+#[must_use]
+pub fn adapter_job(addresses: &[String]) -> String {
+    let targets = Value::from(addresses);
+    format!(
+        "  - job_name: weft-adapter\n    scrape_interval: 5s\n    static_configs: [{{targets: {targets}}}]\n"
+    )
+}
+
 impl Client {
     /// Asks the agents where they serve their metrics.
     ///

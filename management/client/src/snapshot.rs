@@ -163,6 +163,43 @@ pub struct ScheduleInfo {
     pub selector: Option<String>,
 }
 
+/// The snapshots that were deleted, or would be.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct DeletedSnapshots {
+    /// The snapshots, oldest first.
+    pub snapshots: Vec<SnapshotInfo>,
+    /// Whether the snapshots were left as they are.
+    pub dry_run: bool,
+    /// In a dry run: the data that only these snapshots hold, after compression and without parity and shared blocks.
+    pub freed_bytes: Option<u64>,
+}
+
+/// Checks that no host and no replication uses `snapshot`, unless the deletion is forced.
+fn check_unused(volume_record: &Volume, snapshot: &Snapshot, force: bool) -> Result<()> {
+    let volume = &volume_record.name;
+    let name = &snapshot.name;
+    let hosts = Vec::from_iter(snapshot.allowed_hosts.iter().map(ToString::to_string));
+    let mut obstacles = Vec::new();
+    let mut hint = message!("delete it with --force");
+    if let Some(host) = hosts.first() {
+        obstacles.push(format!("is in use by {}", crate::format_names(&hosts)));
+        hint = message!("run `weft volume detach {volume}@{name} --host {host}` first, or {hint}");
+    }
+    if snapshot.point().is_some() && volume_record.services.replica().is_none() {
+        let point = "is a point of a replication, and without it the other site may have to copy everything";
+        obstacles.push(point.to_owned());
+    }
+    if !force && !obstacles.is_empty() {
+        let message = format!("snapshot {volume}@{name} {}", obstacles.join(", and "));
+        let reason = Reason::InUse {
+            noun: "snapshot".into(),
+            name: format!("{volume}@{name}"),
+        };
+        return Err(Error::refused(message).because(reason).with_hint(hint));
+    }
+    Ok(())
+}
+
 impl Client {
     /// Takes a snapshot called `name` of each of `volumes`, all at one point in time, and waits until the snapshots
     /// exist. Retries if an owner aborts the attempt because one of the owners has changed or is slow.
@@ -253,6 +290,7 @@ impl Client {
             let address = &map.nodes.get(&volume.phase.owner()?.node)?.control_address;
             let request = CountSnapshotsRequest {
                 volume_id: volume.id.0,
+                deleted: Vec::new(),
             };
             Some(
                 self.data(address)
@@ -294,32 +332,75 @@ impl Client {
         }
         let found = volume_named(&map, volume)?;
         let (id, snapshot) = snapshot_named(found, name)?;
-        let hosts = Vec::from_iter(snapshot.allowed_hosts.iter().map(ToString::to_string));
-        let mut obstacles = Vec::new();
-        let mut hint = message!("delete it with --force");
-        if let Some(host) = hosts.first() {
-            obstacles.push(format!("is in use by {}", crate::format_names(&hosts)));
-            hint = message!("run `weft volume detach {volume}@{name} --host {host}` first, or {hint}");
-        }
-        if snapshot.point().is_some() && found.services.replica().is_none() {
-            let point =
-                "is a point of a replication, and without it the other site may have to copy everything";
-            obstacles.push(point.to_owned());
-        }
-        if !force && !obstacles.is_empty() {
-            let message = format!("snapshot {volume}@{name} {}", obstacles.join(", and "));
-            let reason = Reason::InUse {
-                noun: "snapshot".into(),
-                name: format!("{volume}@{name}"),
-            };
-            return Err(Error::refused(message).because(reason).with_hint(hint));
-        }
+        check_unused(found, snapshot, force)?;
         let delete = ServiceCommand::DeleteSnapshot {
             volume: found.id,
             snapshot: id,
         };
         self.propose(delete.into()).await?;
         Ok(SnapshotInfo::new(&map, found, id, snapshot))
+    }
+
+    /// Deletes several snapshots of one volume, after checking all of them. With `dry_run` it deletes nothing, and counts the data
+    /// that only these snapshots hold.
+    ///
+    /// # Errors
+    /// As [`Self::delete_snapshot`].
+    pub async fn delete_snapshots(
+        &self,
+        volume: &str,
+        names: &[&str],
+        force: bool,
+        dry_run: bool,
+    ) -> Result<DeletedSnapshots> {
+        let map = self.map_of(&Scope::named(volume).and_clones()).await?;
+        let found = volume_named(&map, volume)?;
+        let named = names.iter().map(|name| snapshot_named(found, name));
+        let named = named.collect::<Result<BTreeMap<_, _>>>()?;
+        if named.is_empty() {
+            return Err(Error::invalid("name at least one snapshot"));
+        }
+        let clones = Clones::of(&map);
+        let mut snapshots = Vec::new();
+        for (id, snapshot) in &named {
+            check_unused(found, snapshot, force)?;
+            let info = clones.describe(found, *id, snapshot);
+            let keepers = [("clones", &info.clones), ("holds", &info.holds)];
+            if let Some((kind, names)) = keepers.into_iter().find(|(_, names)| !names.is_empty()) {
+                let name = format!("{volume}@{}", snapshot.name);
+                let message = format!("snapshot {name} has {kind}: {}", crate::format_names(names));
+                let noun = "snapshot".into();
+                let error = Error::refused(message).because(Reason::InUse { noun, name });
+                return Err(error.with_hint("leave that snapshot out; nothing was deleted"));
+            }
+            snapshots.push(info);
+        }
+        if dry_run {
+            let request = &CountSnapshotsRequest {
+                volume_id: found.id.0,
+                deleted: named.keys().map(|id| id.0).collect(),
+            };
+            let owner = crate::Contents::new(self, found, None);
+            let counted = owner.call(|mut owner| async move { owner.count_snapshots(request.clone()).await });
+            let too_old = || Error::refused("the volume's owner cannot count that; upgrade its agent");
+            let freed_bytes = Some(counted.await?.freed_bytes.ok_or_else(too_old)?);
+            return Ok(DeletedSnapshots {
+                snapshots,
+                dry_run,
+                freed_bytes,
+            });
+        }
+        let delete = |snapshot: &SnapshotId| ServiceCommand::DeleteSnapshot {
+            volume: found.id,
+            snapshot: *snapshot,
+        };
+        self.propose_all(named.keys().map(|id| delete(id).into()).collect())
+            .await?;
+        Ok(DeletedSnapshots {
+            snapshots,
+            dry_run,
+            freed_bytes: None,
+        })
     }
 
     /// Reverts a volume to one of its snapshots, and waits until the volume serves those contents. All snapshots are kept.

@@ -112,7 +112,7 @@ fn status_has_the_released_json() {
     let pool = json!({
         "name": "default", "ec": "4+2", "domain": "node", "domains": 3, "domains_needed": 6, "raw_bytes": 8 << 20,
         "free_bytes": 4 << 20, "free_in_reach_bytes": 2 << 20, "quarantined_bytes": 1 << 20,
-        "guaranteed_bytes": 0,
+        "guaranteed_bytes": 0, "full_in_seconds": null, "growth_bytes_per_day": null,
         "free_for_hosts_bytes": (space.available_mib(BandPurpose::User) << 20) / 6 * 4,
         "stored_bytes": null, "capacity_ec": "4+2",
         "reserved_bytes": space.reserve_mib() << 20, "usable_bytes": space.usable_bytes(),

@@ -22,3 +22,5 @@ pub const SCHEDULE_KEEP_MAX: u64 = weft_state::services::Schedule::KEEP_MAX as u
 /// For how many seconds a stop can be reserved.
 pub const STOP_RESERVATION_SECONDS: std::ops::RangeInclusive<u64> =
     weft_state::stops::StopReservation::SECONDS;
+pub use weft_state::notifications::{MUTE_SECONDS_MAX, Severity};
+pub use weft_state::secrets::Secret;

@@ -1,12 +1,14 @@
 //! Assesses the cluster's health at the leader, and tells how the local Raft member is.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics};
 use tokio::time::Instant;
 use weft_health::{ClusterHealth, assess, assess_scope};
+use weft_proto::id::NodeId;
 use weft_security::unix_now;
 use weft_state::{ClusterState, Scope};
 
@@ -20,6 +22,9 @@ use crate::store::Shared;
 /// elections.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long a new leader waits for the agents' reports before it states its findings without them.
+const FIRST_REPORTS_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// A read-only view of a [`MetadataService`](super::MetadataService). Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Monitor {
@@ -27,14 +32,73 @@ pub struct Monitor {
     pub(super) shared: Arc<Shared>,
     pub(super) reports: Arc<ReportStore>,
     pub(super) log: LogTiming,
+    /// The last term in which this member was seen to lead, and since when it waits for that term's first reports.
+    pub(super) leads_since: Arc<Mutex<(u64, Option<Instant>)>>,
 }
 
 impl Monitor {
-    /// Returns the cluster's health if this member leads and a majority has acknowledged it lately.
+    /// Returns the cluster's health if this member [leads](Self::leads). A new leader first waits for the agents' reports,
+    /// without which many findings would seem to have ended.
     #[must_use]
     pub fn health(&self) -> Option<ClusterHealth> {
-        let leads = leads_with_quorum(&self.raft.metrics().borrow_watched());
-        leads.then(|| self.assess())
+        let term = self.leading_term()?;
+        let has_all_reports = self.has_all_reports();
+        let mut known = self.leads_since.lock().unwrap_or_else(PoisonError::into_inner);
+        if known.0 != term {
+            *known = (term, Some(Instant::now()));
+        }
+        known
+            .1
+            .take_if(|since| has_all_reports || since.elapsed() >= FIRST_REPORTS_TIMEOUT);
+        let is_informed = known.1.is_none();
+        drop(known);
+        is_informed.then(|| self.assess())
+    }
+
+    /// Whether this member leads, has applied the entries of all earlier leaders, and was acknowledged by a majority lately.
+    #[must_use]
+    pub fn leads(&self) -> bool {
+        self.leading_term().is_some()
+    }
+
+    fn leading_term(&self) -> Option<u64> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let term = metrics.vote.leader_id().term;
+        let is_current = metrics
+            .last_applied
+            .is_some_and(|last| last.leader_id.term == term);
+        // openraft records no acknowledgement for a leader without followers.
+        let is_alone = metrics.running_state.is_ok()
+            && metrics.current_leader == Some(metrics.id)
+            && metrics
+                .membership_config
+                .membership()
+                .voter_ids()
+                .eq([metrics.id]);
+        (is_current && (is_alone || leads_with_quorum(&metrics))).then_some(term)
+    }
+
+    /// Whether every live agent has reported to this member.
+    #[must_use]
+    pub fn has_all_reports(&self) -> bool {
+        self.read(|state| self.reports.is_complete(&state.map))
+    }
+
+    /// Reads the state as this member has applied it, with its secrets. No command is applied meanwhile.
+    pub fn read<T>(&self, read: impl FnOnce(&ClusterState) -> T) -> T {
+        self.shared.read(read)
+    }
+
+    /// Returns the nodes that hold the state, by this member's last membership.
+    #[must_use]
+    pub fn members(&self) -> BTreeSet<NodeId> {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let members = metrics.membership_config.membership().nodes();
+        members
+            .map(|(member, _)| weft_state::map::node_of(*member))
+            .collect()
     }
 
     /// Returns why the Raft member has stopped, or `None` while it runs.

@@ -101,6 +101,10 @@ pub(super) fn check_query(state: &ClusterState, access: &Access, query: Query) -
             |peer| !matches!(peer.role(), Some(Role::VolumeOperator(_))),
             "read events or bands",
         ),
+        Query::Notifications => (
+            |peer| peer.replicated().is_none() && !matches!(peer.role(), Some(Role::VolumeOperator(_))),
+            "read the receivers",
+        ),
         Query::HostSecrets | Query::SecretsSince(_) => (
             |peer| peer.node().is_some() || is_administrator(peer),
             "read secrets",

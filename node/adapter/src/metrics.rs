@@ -10,7 +10,6 @@ use weft_common::listener::{BoundedListener, Limits};
 use weft_common::metrics::{Recorder, describe};
 
 use super::Adapter;
-use super::control::Status;
 
 weft_proto::metrics! {
     ATTACHMENTS = "weft_adapter_attachments", Gauge, "", [],
@@ -44,15 +43,14 @@ pub(super) async fn serve(address: SocketAddr, adapter: Rc<Adapter>) {
     let listener = super::listen_when_free(address, "metrics", drop).await;
     let routes = Router::new().fallback(async || Recorder::install().render());
     tokio::spawn(axum::serve(BoundedListener::new(vec![listener], Limits::METRICS), routes).into_future());
-    while let Ok(Status { attachments, .. }) = adapter.status().await {
-        let guests = attachments.iter().filter(|attachment| attachment.guest_connected);
-        gauge!(ATTACHMENTS).set(attachments.len() as f64);
-        gauge!(GUESTS).set(guests.clone().count() as f64);
-        gauge!(WITHOUT_PATH).set(
-            guests
-                .filter(|guest| guest.paths.iter().all(|path| !path.usable))
-                .count() as f64,
-        );
+    while let Ok(status) = adapter.status().await {
+        let guests = status
+            .attachments
+            .iter()
+            .filter(|attachment| attachment.guest_connected);
+        gauge!(ATTACHMENTS).set(status.attachments.len() as f64);
+        gauge!(GUESTS).set(guests.count() as f64);
+        gauge!(WITHOUT_PATH).set(status.guests_without_path() as f64);
         tokio::time::sleep(INTERVAL).await;
     }
 }

@@ -13,7 +13,9 @@ mod key_store;
 pub(crate) mod links;
 mod management;
 mod membership;
+mod notifier;
 mod recovery;
+mod reload;
 pub mod rescue;
 mod runners;
 
@@ -155,6 +157,7 @@ const CONTROL_BACKLOG: i32 = 4096;
 /// The state of the control runtime, which handles one admin request at a time.
 pub(super) struct ControlPlane {
     pub(super) config: Config,
+    live_config: reload::LiveConfig,
     pub(super) data_dir: DataDir,
     pub(super) data: DataThread<DataThreadState>,
     /// This agent's certificate, and the peers that the agent trusts.
@@ -215,18 +218,12 @@ impl ControlPlane {
         config.check_rdma()?;
         let security = Identity::default();
         crate::metrics::serve(&config, &security)?;
-        management::serve(&config, &security)?;
-        let repositories = config
-            .api
-            .repositories
-            .iter()
-            .map(|repository| repository.name.clone());
+        let live_config = reload::serve(&config, config_file);
+        management::serve(&config, live_config.clone(), &security)?;
         let inspector = Inspector::new(
             data.clone(),
             data_dir.join(persisted_guests::FILE),
-            repositories.collect(),
-            config.peers.iter().map(|peer| peer.name.clone()).collect(),
-            config.metrics_listen,
+            live_config.clone(),
         );
         let examiner = examiner::Examiner::new(
             config.clone(),
@@ -242,6 +239,7 @@ impl ControlPlane {
             issuer: tokio::sync::watch::Sender::new(None),
             cluster_keys: ClusterKeys::start(config.encryption.clone()),
             config,
+            live_config,
             data_dir,
             data,
             security,
@@ -406,8 +404,11 @@ impl ControlPlane {
         let duplicate = |listener: &TcpListener| tokio::net::TcpListener::from_std(listener.try_clone()?);
         let listeners: Result<Vec<_>, _> = self.control_listeners.iter().map(duplicate).collect();
         let listeners = listeners.context("duplicate the control_listen socket")?;
-        let data =
-            data_service::DataService::new(self.data.clone(), self.cluster_keys.clone(), &self.config.peers);
+        let data = data_service::DataService::new(
+            self.data.clone(),
+            self.cluster_keys.clone(),
+            self.live_config.clone(),
+        );
         let mut routes = Routes::new(AdminServer::new(self.admin.clone())).add_service(DataServer::new(data));
         if let Some(service) = service {
             routes = service.add_to(routes);
@@ -566,12 +567,18 @@ impl ControlPlane {
             http_addresses: certificates::http_addresses(&self.config),
         };
         supervisor::spawn("certificate-renewal", certificates.run());
+        notifier::start(
+            self.config.control_address(),
+            membership.identity.node,
+            self.security.clone(),
+            self.inspector.watch_monitor(),
+        )?;
         runners::start(
-            &self.config,
+            self.live_config.clone(),
             membership.identity.node,
             self.security.clone(),
             map.clone(),
-        )?;
+        );
         let start = IncarnationStart {
             shared_map: map,
             client: membership.client.clone(),

@@ -74,6 +74,7 @@ fn is_vital_thread(name: &str) -> bool {
             "weft-backup",
             "weft-bulk",
             "weft-blocking",
+            "weft-notifier",
             "weft-raft-log",
         ]
         .contains(&name)

@@ -17,8 +17,7 @@ use super::exit::Exit;
 use super::output::table;
 use super::{Failure, Result, Session};
 
-/// Where an adapter takes commands unless it is told otherwise.
-pub(crate) const CONTROL_SOCKET: &str = "/run/weft-adapter/control.sock";
+pub(crate) use weft_client::adapter_protocol::CONTROL_SOCKET;
 
 /// `weft adapter …`
 #[derive(Debug, Args)]

@@ -113,7 +113,7 @@ pub(crate) enum Command {
     Kubernetes(KubernetesCommand),
     /// Write this server's configuration, and start its agent as a service of systemd.
     Setup(SetupArgs),
-    /// Check an agent's configuration file.
+    /// Check or reload an agent's configuration file.
     #[command(subcommand)]
     Config(ConfigCommand),
     /// Check the servers' kernels, limits, drives, clocks and links. The command works before `init`, and writes to no
@@ -172,6 +172,9 @@ pub(crate) enum Command {
     Health,
     /// Show the cluster's recent history.
     Events(EventsArgs),
+    /// Have the cluster tell you of trouble, by webhook or mail.
+    #[command(subcommand)]
+    Notify(crate::notify::NotifyCommand),
     /// Collect diagnostic data in one archive, without secrets. The archive has the status, health, events, versions, the
     /// findings of `doctor`, and every agent's state and recent log. The command works without a leader, and needs an administrator.
     SupportBundle(SupportArgs),

@@ -1,12 +1,13 @@
 //! `weft config`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use weft_common::config::preflight::{self, Checked};
+use weft_proto::nqn::escape;
 
 use super::exit::Exit;
-use super::output::table;
+use super::output::{or_dash, table};
 use super::{Failure, Result, Session};
 
 /// `weft config …`
@@ -18,13 +19,47 @@ pub(crate) enum ConfigCommand {
         /// The configuration file (TOML).
         file: PathBuf,
     },
+    /// Have this server's agent read its repositories and peers again, as `systemctl reload weft` does. Exits with 4 if other
+    /// keys have changed too, which need a restart.
+    Reload {
+        /// The configuration file with which the agent runs.
+        #[arg(default_value = "/etc/weft/agent.toml")]
+        file: PathBuf,
+    },
 }
 
 impl Session {
     pub(super) fn config(&self, command: ConfigCommand) -> Result<()> {
-        let ConfigCommand::Check { file } = command;
+        match command {
+            ConfigCommand::Check { file } => self.check_config(&file),
+            ConfigCommand::Reload { file } => self.reload_config(&file),
+        }
+    }
+
+    fn reload_config(&self, file: &Path) -> Result<()> {
+        let failed = |error| Failure::new(Exit::Failed, escape(&format!("{error:#}")));
+        let reloaded = weft_common::reload::request(file).map_err(failed)?;
+        let list = |names: &[String]| or_dash((!names.is_empty()).then(|| escape(&names.join(", "))));
+        self.output.one(&reloaded, |reloaded| {
+            let repositories = list(&reloaded.repositories);
+            format!(
+                "reloaded\nrepositories: {repositories}\npeers: {}\n",
+                list(&reloaded.peers)
+            )
+        });
+        if reloaded.needs_restart.is_empty() {
+            return Ok(());
+        }
+        eprintln!(
+            "weft: these changes need a restart of the agent: {}",
+            list(&reloaded.needs_restart)
+        );
+        Err(Failure::Verdict(Exit::Refused.code()))
+    }
+
+    fn check_config(&self, file: &Path) -> Result<()> {
         let check = || {
-            let checked = preflight::check(&file)?;
+            let checked = preflight::check(file)?;
             checked.config.check_rdma().map(|()| checked)
         };
         let checked = check().map_err(|error| Failure::new(Exit::Failed, format!("{error:#}")))?;

@@ -3,6 +3,7 @@
 use clap::Args;
 use weft_client::Event;
 use weft_client::EventQuery;
+use weft_client::parse::{self, Moment};
 use weft_state::events::EVENTS_MAX;
 
 use super::exit::Exit;
@@ -15,9 +16,13 @@ use super::{Failure, Result, Session};
 pub(crate) struct EventsArgs {
     /// Show only events about the volume, pool, node or drive of this name. The object need not exist any more.
     pub(crate) name: Option<String>,
-    /// Number of past events to show, 1 to 8000.
-    #[arg(long, short = 'n', value_name = "COUNT", default_value_t = 50)]
-    pub(crate) limit: usize,
+    /// Number of past events to show, 1 to 8000. Default: 50, or with --since all.
+    #[arg(long, short = 'n', value_name = "COUNT")]
+    pub(crate) limit: Option<usize>,
+    /// Show only events from this time on: an age such as 12h, or a time such as 2027-01-09 or 2027-01-09T22:00+01:00. A time without an
+    /// offset is in UTC.
+    #[arg(long, value_name = "TIME", value_parser = parse::moment)]
+    pub(crate) since: Option<Moment>,
     /// Keep printing new events until interrupted. With --json, prints one object per line.
     #[arg(long, short)]
     pub(crate) follow: bool,
@@ -25,7 +30,10 @@ pub(crate) struct EventsArgs {
 
 impl Session {
     pub(super) async fn events(&self, args: EventsArgs) -> Result<()> {
-        let mut query = EventQuery::latest(args.limit);
+        let mut query = EventQuery::latest(args.limit.or(args.since.map(|_| EVENTS_MAX)).unwrap_or(50));
+        if let Some(since) = args.since {
+            query.since = Some(since.start(self.client.cluster_time().await?));
+        }
         query.subject = args.name;
         let mut page = self.client.events(&query).await?;
         if !args.follow {

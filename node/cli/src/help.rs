@@ -20,6 +20,7 @@ pub(crate) const GROUPS: [(&str, &[&str]); 8] = [
             "health",
             "top",
             "events",
+            "notify",
             "rebuild",
             "metrics",
             "support-bundle",

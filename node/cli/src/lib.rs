@@ -33,6 +33,7 @@ mod meter;
 pub mod metrics;
 mod mount;
 mod node;
+mod notify;
 mod options;
 mod output;
 mod pool;
@@ -179,6 +180,7 @@ impl Session {
             Command::Status => self.status().await,
             Command::Health => self.health().await,
             Command::Events(args) => self.events(args).await,
+            Command::Notify(command) => self.notify(command).await,
             Command::SupportBundle(args) => self.support_bundle(args).await,
             Command::Rebuild(command) => self.rebuild(command).await,
             Command::Cluster(command) => self.cluster(command).await,

@@ -32,6 +32,10 @@ pub(crate) enum MetricsCommand {
         /// The file for the authority's certificate. Prometheus looks for a relative path beside its configuration.
         #[arg(long, value_name = "FILE", default_value = "weft-ca.pem")]
         ca_file: PathBuf,
+        /// Add a job for these addresses of `weft adapter --metrics-listen`, separated by commas. An agent already reports the guests of
+        /// the adapter on its own server.
+        #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = super::values::parse_address)]
+        adapter: Vec<String>,
     },
 }
 
@@ -64,12 +68,19 @@ impl Session {
                 name,
                 lifetime,
                 ca_file,
-            } => self.print_scrape_job(&name, lifetime, &ca_file).await?,
+                adapter,
+            } => self.print_scrape_job(&name, lifetime, &ca_file, &adapter).await?,
         }
         Ok(())
     }
 
-    async fn print_scrape_job(&self, name: &str, lifetime: Duration, ca_file: &Path) -> Result<()> {
+    async fn print_scrape_job(
+        &self,
+        name: &str,
+        lifetime: Duration,
+        ca_file: &Path,
+        adapters: &[String],
+    ) -> Result<()> {
         let client = &self.client;
         let map = client.map_without_volumes().await?;
         let targets = client.scrape_targets().await?;
@@ -93,11 +104,12 @@ impl Session {
             );
         }
         let shown = ca_file.to_string_lossy();
-        let job = targets.job(
+        let mut job = targets.job(
             credential
                 .as_ref()
                 .map(|own| (own, ScrapeAuthority::File(&shown))),
         );
+        job.extend((!adapters.is_empty()).then(|| weft_client::adapter_job(adapters)));
         targets.doubts.iter().for_each(|doubt| eprintln!("weft: {doubt}"));
         let result = json!({
             "job": job,

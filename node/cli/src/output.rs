@@ -81,6 +81,20 @@ pub(super) fn timestamp(unix_seconds: u64) -> String {
     humantime::format_rfc3339_seconds(time).to_string()
 }
 
+/// Formats a change in size, with its sign.
+pub(super) fn signed_bytes(bytes: i64) -> String {
+    let sign = if bytes < 0 { '-' } else { '+' };
+    format!("{sign}{}", weft_client::format_bytes(bytes.unsigned_abs()))
+}
+
+/// Formats an estimated time in whole days.
+pub(super) fn days(seconds: u64) -> String {
+    match seconds / 86_400 {
+        0 => "under a day".to_owned(),
+        days => weft_client::format_count(days, "day"),
+    }
+}
+
 /// Formats a table cell that may have no value.
 pub(super) fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())

@@ -15,6 +15,7 @@ use weft_state::services::format_interval;
 use super::drive::CLASSES;
 use super::options::{ConsentArgs, warn};
 use super::output::table;
+use super::output::{days, or_dash, signed_bytes};
 use super::values::{one_of, parse_geometry, parse_period, parse_size_limit};
 use super::volume::CODECS;
 use super::{Result, Session};
@@ -151,23 +152,23 @@ pub(crate) enum PoolCommand {
 impl Session {
     pub(super) async fn pool(&self, command: PoolCommand) -> Result<()> {
         match command {
-            PoolCommand::List => self.output.rows(
-                &["POOL", "ID", "EC", "DOMAIN", "VOLUMES", "CLASSES", "FAST POOL"],
-                &self.client.pools().await?,
-                |PoolSummary {
-                     pool, volumes, info, ..
-                 }| {
-                    vec![
-                        pool.name.clone(),
-                        pool.id.to_string(),
-                        pool.geometry.to_string(),
-                        pool.domain.to_string(),
-                        volumes.to_string(),
-                        format_classes(&pool.drive_classes()),
-                        super::output::or_dash(info.fast_pool.as_ref()),
-                    ]
-                },
-            ),
+            PoolCommand::List => {
+                let header = [
+                    "POOL",
+                    "ID",
+                    "EC",
+                    "DOMAIN",
+                    "VOLUMES",
+                    "CLASSES",
+                    "FAST POOL",
+                    "STORED",
+                    "FREE",
+                    "GROWTH/DAY",
+                    "FULL IN",
+                ];
+                self.output
+                    .rows(&header, &self.client.pools_with_usage().await?, list_row);
+            }
             PoolCommand::Create {
                 name,
                 ec,
@@ -378,6 +379,27 @@ fn stretch_text(pool: &str, stretch: &Stretch) -> String {
 }
 
 /// Formats a pool. Each setting has the name of its flag in `weft pool set`.
+fn list_row(summary: &PoolSummary) -> Vec<String> {
+    let PoolSummary { pool, usage, .. } = summary;
+    vec![
+        pool.name.clone(),
+        pool.id.to_string(),
+        pool.geometry.to_string(),
+        pool.domain.to_string(),
+        summary.volumes.to_string(),
+        format_classes(&pool.drive_classes()),
+        or_dash(summary.info.fast_pool.as_ref()),
+        or_dash(usage.map(|usage| format_bytes(usage.stored_bytes))),
+        or_dash(usage.map(|usage| format_bytes(usage.free_for_hosts_bytes))),
+        or_dash(
+            usage
+                .and_then(|usage| usage.growth_bytes_per_day)
+                .map(signed_bytes),
+        ),
+        or_dash(usage.and_then(|usage| usage.full_in_seconds).map(days)),
+    ]
+}
+
 fn details_text(PoolSummary { pool, info, .. }: &PoolSummary) -> String {
     let automatic = if info.automatic_ec {
         " (follows the number of servers)"

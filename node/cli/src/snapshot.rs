@@ -68,9 +68,15 @@ pub(crate) enum SnapshotCommand {
     Delete {
         #[command(flatten)]
         snapshot: SnapshotName,
+        /// Further snapshots of the same volume.
+        #[arg(value_name = "NAME")]
+        further: Vec<String>,
         /// Delete the snapshot even if hosts are attached.
         #[arg(long)]
         force: bool,
+        /// Delete nothing, and show how much data only these snapshots hold.
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Keep a snapshot and its volume from being deleted, also by a schedule or with --force.
     Hold(HoldName),
@@ -121,6 +127,45 @@ impl SnapshotName {
 }
 
 impl Session {
+    async fn delete_snapshots(
+        &self,
+        first: &SnapshotName,
+        further: &[String],
+        force: bool,
+        dry_run: bool,
+    ) -> Result<()> {
+        let Self { client, output, .. } = self;
+        let is_full = |name: &String| name.contains('@');
+        let names_several =
+            !further.is_empty() || is_full(&first.volume) && first.name.as_ref().is_some_and(is_full);
+        if !dry_run && !names_several {
+            let (volume, name) = first.split()?;
+            let deleted = client.delete_snapshot(volume, name, force).await?;
+            output.one(&deleted, |_| format!("snapshot {volume}@{name} deleted\n"));
+            return Ok(());
+        }
+        let Reference { volume, snapshot } = Reference::parse(&first.volume)?;
+        let prefix = format!("{volume}@");
+        let others = first
+            .name
+            .iter()
+            .chain(further)
+            .map(|name| name.strip_prefix(&prefix).unwrap_or(name));
+        let names = Vec::from_iter(snapshot.into_iter().chain(others));
+        let deleted = client.delete_snapshots(volume, &names, force, dry_run).await?;
+        output.one(&deleted, |deleted| {
+            let count = format_count(deleted.snapshots.len(), "snapshot");
+            match deleted.freed_bytes {
+                Some(bytes) => format!(
+                    "deleting {count} of {volume} would free {}\n",
+                    format_bytes(bytes)
+                ),
+                None => format!("{count} of {volume} deleted\n"),
+            }
+        });
+        Ok(())
+    }
+
     pub(super) async fn snapshot(&self, command: SnapshotCommand) -> Result<()> {
         let Self { client, output, .. } = self;
         match command {
@@ -160,10 +205,13 @@ impl Session {
                 &client.snapshots(volume.as_deref()).await?,
                 list_row,
             ),
-            SnapshotCommand::Delete { snapshot, force } => {
-                let (volume, name) = snapshot.split()?;
-                let deleted = client.delete_snapshot(volume, name, force).await?;
-                output.one(&deleted, |_| format!("snapshot {volume}@{name} deleted\n"));
+            SnapshotCommand::Delete {
+                snapshot,
+                further,
+                force,
+                dry_run,
+            } => {
+                self.delete_snapshots(&snapshot, &further, force, dry_run).await?;
             }
             SnapshotCommand::Hold(args) => {
                 let (volume, name) = args.split()?;

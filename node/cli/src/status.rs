@@ -131,6 +131,16 @@ fn pool_lines(pool: &PoolStatus) -> String {
         );
     }
     text += ")\n";
+    let growth = pool
+        .growth_bytes_per_day
+        .map(|bytes| format!("growth {} a day", super::output::signed_bytes(bytes)));
+    let full = pool
+        .full_in_seconds
+        .map(|seconds| format!("full in {}", super::output::days(seconds)));
+    let forecast = Vec::from_iter(growth.into_iter().chain(full));
+    if !forecast.is_empty() {
+        text += &format!("         {}\n", forecast.join(", "));
+    }
     let outage = match pool.domain {
         DomainLevel::Rack => "capacity with a rack down",
         DomainLevel::Node | DomainLevel::Drive => "capacity with a server down",

@@ -11,6 +11,7 @@ pub mod metrics;
 pub mod process;
 pub mod psk_stream;
 pub mod recent_log;
+pub mod reload;
 pub mod resident;
 pub mod secrets;
 pub mod signals;

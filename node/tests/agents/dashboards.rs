@@ -89,6 +89,7 @@ struct Metric {
     name: String,
     kind: String,
     labels: Vec<String>,
+    meaning: String,
 }
 
 fn folder() -> PathBuf {
@@ -443,17 +444,33 @@ fn data_source() -> Value {
     json!({ "type": "prometheus", "uid": "${datasource}" })
 }
 
+/// A series that exists for up to 15 minutes while no leader exports the cluster's health. An alert that rests on the leader's
+/// metrics stays as it is meanwhile, whether it fires or is pending.
+const LEADER_GAP: &str = "weft:leader_gap";
+const LEADER_GAP_EXPR: &str =
+    "count(last_over_time(weft_health_status[15m])) unless count(weft_health_status)";
+
 /// A rule file of Prometheus. Strings are quoted as JSON, which YAML reads as it is.
 fn rules(alerts: &[Alert]) -> String {
     let quoted = |text: &str| Value::from(text).to_string();
     let mut text = String::from("# Generated from ../source/alerts.toml: see README.md.\n");
     text += "groups:\n  - name: weft\n    rules:\n";
+    text += &format!(
+        "      - record: {LEADER_GAP}\n        expr: {}\n",
+        quoted(LEADER_GAP_EXPR)
+    );
+    let metrics = metrics();
     for alert in alerts {
-        text += &format!(
-            "      - alert: {}\n        expr: {}\n",
-            alert.name,
-            quoted(&alert.expr)
-        );
+        let of_leader =
+            |name| metric_of(name, &metrics).is_some_and(|metric| metric.meaning.contains("leader exports"));
+        let mut expr = alert.expr.clone();
+        if series(&alert.expr).into_iter().any(of_leader) {
+            let former = format!("ALERTS{{alertname=\"{}\"}}", alert.name);
+            expr = format!(
+                "({expr}) or max without (alertname, alertstate, severity) ({former}) and on () {LEADER_GAP}"
+            );
+        }
+        text += &format!("      - alert: {}\n        expr: {}\n", alert.name, quoted(&expr));
         if let Some(pending) = &alert.pending {
             text += &format!("        for: {pending}\n");
         }

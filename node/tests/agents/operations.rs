@@ -7,6 +7,7 @@ mod healing;
 mod labels;
 mod large_drives;
 mod neighbours;
+mod notifications;
 mod racks;
 mod rooms;
 mod shutdown;

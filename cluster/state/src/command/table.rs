@@ -6,6 +6,7 @@ use super::drives::{DriveCommand as Drive, HealCommand as Heal, ScanSetCommand a
 use super::history::Sender;
 use super::hosts::{HostCommand as Host, ProofCommand as Proof};
 use super::nodes::{FitnessCommand as Fitness, ShutdownCommand as Shutdown, StopCommand as Stop};
+use super::notifications::NotifyCommand as Notify;
 use super::pools::{PlacementCommand as Placement, SpaceCommand as Space, TierCommand as Tier};
 use super::recovery::{RecoveryCommand as Recovery, SalvageCommand as Salvage};
 use super::replication::ReplicationCommand as Replication;
@@ -128,6 +129,7 @@ impl Command {
             | Self::Drive(Drive::RecordWriteMark { .. } | Drive::CheckRecovery { .. } | Drive::CheckRebuild { .. })
             | Self::Heal(Heal::RecordDriveErrors { .. } | Heal::ReleaseQuarantine { .. })
             | Self::Recovery(Recovery::RestoreBands(_))
+            | Self::Notify(Notify::Delivered { .. } | Notify::Failed { .. })
             // Nodes' certificates are renewed routinely, and such events would push other events out of the history.
             | Self::Security(Security::Certify { subject: Subject::Node(_), .. } | Security::SetAddresses { .. }) => ROUTINE,
 
@@ -136,7 +138,7 @@ impl Command {
             | Self::BeginTakeover { .. } | Self::RequestMove { to: None, .. } | Self::Handover { .. } | Self::Surrender { .. }
             | Self::Shutdown(Shutdown::Resume { decided_on: Some(_) })
             | Self::Salvage(Salvage::Complete { .. } | Salvage::RecordLoss { .. })
-            | Self::Recovery(Recovery::CheckMarks(_))
+            | Self::Recovery(Recovery::CheckMarks(_)) | Self::Notify(Notify::Update(_) | Notify::Leaderless { .. })
             | Self::Fitness(Fitness::SetUnreachable { .. } | Fitness::ClearPenalty { .. } | Fitness::AnnounceStop { .. })
             | Self::Drive(
                 Drive::Claim { .. } | Drive::Release { .. } | Drive::Grow { .. } | Drive::SetOutdated { .. }
@@ -159,7 +161,7 @@ impl Command {
             | Self::CreatePool(_) | Self::DeletePool { .. }
             | Self::ResizeVolume { .. } | Self::RenameVolume { .. } | Self::DeleteVolume { .. } | Self::SetPin { .. }
             | Self::AllowHost { .. } | Self::DisallowHost { .. } | Self::SetPresentation { .. } | Self::Present { .. }
-            | Self::Secret(_)
+            | Self::Secret(_) | Self::Notify(Notify::Add { .. } | Notify::Remove { .. } | Notify::Mute { .. })
             | Self::Shutdown(Shutdown::Begin | Shutdown::Resume { decided_on: None })
             | Self::Stop(Stop::Reserve { .. } | Stop::Release { .. })
             | Self::Salvage(Salvage::Preview { .. } | Salvage::Start { .. })

@@ -64,6 +64,7 @@ fn a_deletion_names_the_volume_and_the_actor_once() {
     let mut cluster = cluster();
     let delete = Command::DeleteVolume { volume: VOLUME };
     let expected = Event {
+        code: None,
         noun: Some("volume".to_owned()),
         health: None,
         sequence: 1,

@@ -315,6 +315,8 @@ impl ClusterState {
             .filter(|status| status.lost != status.required.kinds);
         known.for_each(|status| status.exposed_at = Some(version));
         self.map.exposed_cluster_key.clone_from(&self.map.cluster_key);
+        self.history.head.notifications.expose_secrets();
+        self.touched.history = true;
         let idle = Vec::from_iter(self.map.hosts.keys().cloned());
         self.forget_hosts(&idle);
     }

@@ -101,6 +101,7 @@ impl ClusterMap {
             Command::PublishRoot { update } | Command::FinishTakeover { update, .. } => {
                 owns(&update.volume, &update.epoch)
             }
+            Command::Notify(command) => command.is_agents(),
             Command::Service(ServiceCommand::Hold(command)) => self.runner_may(node, command),
             Command::Service(ServiceCommand::Replication(command)) => {
                 self.replication_runner_may(node, command)
@@ -260,6 +261,9 @@ impl Command {
 fn is_administrators(command: &Command) -> bool {
     if let Command::Service(command) = command {
         return !matches!(command.acts(), Acts::AsOwner(..));
+    }
+    if let Command::Notify(command) = command {
+        return !command.is_agents();
     }
     matches!(
         command,

@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 use weft_proto::id::{DriveId, NodeId, VolumeId};
 
 use crate::command::history::{Actor, MoveCause, VolumeCondition, VolumeHealth};
+use crate::command::notifications::Notifications;
+use crate::defaults::is_default;
 use crate::level::Level;
 
 /// Most events without an actor that are kept.
@@ -38,12 +40,45 @@ pub struct Event {
     /// A stable code for the cause, in events of the kinds `owner_changed` and `node_down`.
     #[serde(default)]
     pub cause: Option<String>,
+    /// The code of the finding, in events whose kind starts with `finding_`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<String>,
     /// The client's [`Actor::name`]. `None` if the cluster acted by itself.
     #[serde(default)]
     pub actor: Option<String>,
     /// The IP address from which the actor's command came.
     #[serde(default)]
     pub address: Option<String>,
+}
+
+/// An event without its sequence number and time.
+#[derive(Clone, Debug)]
+pub(crate) struct Draft {
+    pub(crate) kind: &'static str,
+    pub(crate) noun: String,
+    pub(crate) subject: String,
+    pub(crate) message: String,
+    pub(crate) health: Option<VolumeHealth>,
+    pub(crate) cause: Option<&'static str>,
+    pub(crate) code: Option<String>,
+    /// Replaces the stamp's actor.
+    pub(crate) actor: Option<Actor>,
+}
+
+impl Draft {
+    /// `kind` is the code, and the message reads "`noun` `subject` `predicate`".
+    pub(crate) fn new(kind: &'static str, noun: &str, subject: &str, predicate: &str) -> Self {
+        Self {
+            kind,
+            noun: noun.to_owned(),
+            subject: subject.to_owned(),
+            health: None,
+            message: format!("{noun} {subject} {predicate}"),
+            cause: None,
+            code: None,
+            actor: None,
+        }
+    }
 }
 
 /// The recent events.
@@ -131,4 +166,6 @@ pub struct Head {
     pub(crate) voters: BTreeSet<NodeId>,
     pub(crate) volumes: BTreeMap<VolumeId, VolumeCondition>,
     pub(crate) empty_drives: BTreeSet<DriveId>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) notifications: Notifications,
 }

@@ -22,11 +22,9 @@ pub(super) fn operations() -> Vec<Operation> {
             &[],
             "List the backup repositories of this agent",
             async |call, paging: Paging| {
-                let names = call
-                    .service
-                    .repositories
-                    .keys()
-                    .map(|name| Repository { name: name.clone() });
+                let names = (call.service.repositories)()
+                    .into_keys()
+                    .map(|name| Repository { name });
                 Ok(paging.of(names, |repository| repository.name.clone()))
             },
         ),
@@ -91,7 +89,7 @@ async fn open(call: &Call) -> Result<Backups> {
     let name = &call["repository"];
     let missing =
         || Error::missing("repository", name).with_hint("add it under [[api.repository]] of this agent");
-    Ok(call.service.repositories.get(name).ok_or_else(missing)?()?)
+    Ok((call.service.repositories)().get(name).ok_or_else(missing)?()?)
 }
 
 #[derive(Clone, Debug, Deserialize, JsonSchema)]

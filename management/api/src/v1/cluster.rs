@@ -231,6 +231,8 @@ struct EventSelection {
     subject: Option<String>,
     /// The events after this sequence number. Default: the latest.
     after: Option<Bounded<0, INTEGER_MAX>>,
+    /// Only events from this time on, in seconds since 1970.
+    since: Option<Bounded<0, INTEGER_MAX>>,
     /// The most events to return. Default: 100.
     limit: Option<Bounded<1, { EVENTS_MAX as u64 }>>,
 }
@@ -246,6 +248,7 @@ struct EventPage {
 async fn events(call: Call, selection: EventSelection) -> Result<Json<EventPage>> {
     let mut query = EventQuery::latest(selection.limit.map_or(100, |limit| limit.0 as usize));
     (query.subject, query.after) = (selection.subject, selection.after.map(|after| after.0));
+    query.since = selection.since.map(|since| since.0);
     let page = call.client().events(&query).await?;
     Ok(Json(EventPage {
         items: page.events,

@@ -96,6 +96,21 @@ pub(super) fn operations() -> Vec<Operation> {
             },
         ),
         Operation::new(
+            "POST /volumes/{volume}/snapshot-deletions",
+            "deleteSnapshots",
+            &["snapshot delete"],
+            "Delete several snapshots, or with dry_run count the data that only they hold",
+            async |call, given: Deletion| {
+                let names = Vec::from_iter(given.snapshots.iter().map(|name| name.0.as_str()));
+                let (client, volume) = (call.client(), &call["volume"]);
+                Ok(Json(
+                    client
+                        .delete_snapshots(volume, &names, given.force, given.dry_run)
+                        .await?,
+                ))
+            },
+        ),
+        Operation::new(
             "POST /volumes/{volume}/snapshots/{snapshot}/revert",
             "revertVolume",
             &["snapshot revert"],
@@ -328,4 +343,18 @@ async fn changes(call: Call, selection: ChangeSelection) -> Result<Json<ChangePa
         .changes(Some(&since), selection.after.map_or(0, |after| after.0))
         .await?;
     Ok(Json(ChangePage { items, next }))
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Deletion {
+    /// The names of the snapshots.
+    #[schemars(length(min = 1))]
+    snapshots: Vec<Name>,
+    /// Delete the snapshots even if they have hosts.
+    #[serde(default)]
+    force: bool,
+    /// Delete nothing, and count the data that only these snapshots hold.
+    #[serde(default)]
+    dry_run: bool,
 }

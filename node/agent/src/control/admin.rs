@@ -14,6 +14,7 @@ use weft_proto::grpc::admin::{
     AddDriveReply, AddDriveRequest, AttachGuestReply, AttachGuestRequest, DetachGuestReply,
     DetachGuestRequest, EraseDriveReply, EraseDriveRequest, ExamineReply, ExamineRequest, InitReply,
     InitRequest, InspectReply, InspectRequest, JoinReply, JoinRequest, RecoverReply, RecoverRequest,
+    TestReceiverReply, TestReceiverRequest,
 };
 use weft_security::Peer;
 use weft_state::security::Role;
@@ -166,6 +167,18 @@ impl Admin for AdminService {
     async fn examine(&self, request: Request<ExamineRequest>) -> Result<Response<ExamineReply>, Status> {
         let json = self.examiner.examine(&request.get_ref().json).await?;
         Ok(Response::new(ExamineReply { json }))
+    }
+
+    async fn test_receiver(
+        &self,
+        request: Request<TestReceiverRequest>,
+    ) -> Result<Response<TestReceiverReply>, Status> {
+        let monitor = self.inspector.watch_monitor().borrow().clone();
+        let monitor =
+            monitor.ok_or_else(|| Status::unavailable("the agent's metadata service does not run"))?;
+        let sent =
+            super::notifier::test(&monitor, &request.get_ref().name, &self.inspector.node_name()).await;
+        Ok(Response::new(TestReceiverReply { failure: sent.err() }))
     }
 
     async fn inspect(&self, request: Request<InspectRequest>) -> Result<Response<InspectReply>, Status> {

@@ -6,10 +6,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 use weft_block::{BlockError, Device, Durability};
-use weft_common::config::PeerConfig;
 use weft_common::data_thread::DataThread;
 use weft_encryption::VolumeKey;
 use weft_metadata::access::Origin;
@@ -26,6 +26,7 @@ use weft_proto::grpc::admin::{
     ShowPeerRequest, WriteReplicaRequest, WriteReply, WriteRequest,
 };
 use weft_proto::id::{SnapshotId, VolumeId};
+use weft_proto::replication::data_ranges;
 use weft_proto::units::{BLOCK_BYTES, Lba, LbaRange, format_bytes};
 use weft_security::Access;
 use weft_state::map::Volume;
@@ -36,6 +37,7 @@ use weft_volume::engine::{Engine, TRANSFER_BYTES_MAX};
 use weft_volume::error::VolumeError;
 use weft_volume::scheduler::Class;
 
+use super::reload::LiveConfig;
 use crate::cluster_keys::ClusterKeys;
 use crate::data::{DataThreadState, Shard};
 use crate::filters::{self, VolumeFilters};
@@ -45,6 +47,9 @@ const BLOCK: u64 = BLOCK_BYTES as u64;
 /// Calls that an agent works on at once. Each holds up to a MiB, and some read much of a map.
 const CALLS_MAX: usize = 64;
 
+/// The ranges that one call reads at once.
+const READS_MAX: usize = 8;
+
 /// Time after which `CountSnapshots` starts on no further snapshot.
 const COUNT_TIME: Duration = Duration::from_secs(2);
 
@@ -52,22 +57,18 @@ const COUNT_TIME: Duration = Duration::from_secs(2);
 pub(super) struct DataService {
     data: DataThread<DataThreadState>,
     keys: Arc<ClusterKeys>,
-    peers: Arc<[PeerConfig]>,
+    config: LiveConfig,
     calls: Arc<Semaphore>,
     point_calls: Arc<Semaphore>,
     replica_writes: Arc<replication::WritesInFlight>,
 }
 
 impl DataService {
-    pub(super) fn new(
-        data: DataThread<DataThreadState>,
-        keys: Arc<ClusterKeys>,
-        peers: &[PeerConfig],
-    ) -> Self {
+    pub(super) fn new(data: DataThread<DataThreadState>, keys: Arc<ClusterKeys>, config: LiveConfig) -> Self {
         Self {
             data,
             keys,
-            peers: peers.into(),
+            config,
             calls: Arc::new(Semaphore::new(CALLS_MAX)),
             point_calls: Arc::new(Semaphore::new(replication::POINT_CALLS_MAX)),
             replica_writes: Arc::default(),
@@ -316,9 +317,16 @@ impl Data for DataService {
         &self,
         request: Request<CountSnapshotsRequest>,
     ) -> Result<Response<CountSnapshotsReply>, Status> {
+        let deleted =
+            std::collections::BTreeSet::from_iter(request.get_ref().deleted.iter().copied().map(SnapshotId));
         let count = |engine: Engine, _: &Volume| {
             Ok(async move {
                 let (started, mut reply) = (std::time::Instant::now(), CountSnapshotsReply::default());
+                if !deleted.is_empty() {
+                    let freed = engine.freed_bytes(deleted).await;
+                    reply.freed_bytes = Some(freed.map_err(|error| Status::unavailable(error.to_string()))?);
+                    return Ok(reply);
+                }
                 // The oldest is usually the largest.
                 for id in engine
                     .snapshots()
@@ -340,6 +348,7 @@ impl Data for DataService {
     async fn read(&self, request: Request<ReadRequest>) -> Result<Response<ReadReply>, Status> {
         let (origin, request) = (Origin::of(&request), request.into_inner());
         let range = blocks(request.offset, request.length)?;
+        let scattered = data_ranges(&request.scattered).map_err(Status::invalid_argument)?;
         self.check_runner(&origin, VolumeId(request.volume_id)).await?;
         let read = move |shard: &Shard, engine: Engine, volume: &Volume| {
             check_readable(&engine, volume)?;
@@ -365,10 +374,21 @@ impl Data for DataService {
                 request.snapshot != 0,
             );
             Ok(async move {
-                let read = async { device.read(range).await };
-                let read = engine.in_background(Class::Transfer, range.count as usize, read);
-                let contents = read.await.map_err(of_block_error)?;
-                Ok(ReadReply::of(request.offset, &contents, request.accepts_zeroes))
+                let read = async |range: LbaRange| {
+                    let read = async { device.read(range).await };
+                    let read = engine.in_background(Class::Transfer, range.count as usize, read);
+                    read.await.map_err(of_block_error)
+                };
+                let reply = |contents: &[u8]| ReadReply::of(request.offset, contents, request.accepts_zeroes);
+                if scattered.is_empty() {
+                    return Ok(reply(&read(range).await?));
+                }
+                let mut reads = stream::iter(scattered).map(read).buffered(READS_MAX);
+                let mut contents = Vec::new();
+                while let Some(part) = reads.try_next().await? {
+                    contents.extend_from_slice(&part);
+                }
+                Ok(reply(&contents))
             })
         };
         self.on_shard(origin, request.volume_id, read).await

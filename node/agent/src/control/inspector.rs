@@ -25,6 +25,7 @@ use weft_state::map::Volume;
 use weft_state::report::REPORT_LIFETIME;
 use weft_state::{ClusterMap, Level};
 
+use super::reload::LiveConfig;
 use crate::data::{DataThreadState, Sample, persisted_guests};
 use crate::metrics::Snapshot;
 use shutdown::LastKnown;
@@ -34,11 +35,7 @@ use shutdown::LastKnown;
 pub(crate) struct Inspector {
     data: DataThread<DataThreadState>,
     guests_file: PathBuf,
-    /// The names of the configured backup repositories.
-    repositories: BTreeSet<String>,
-    /// The names of the configured peers.
-    peers: BTreeSet<String>,
-    metrics_listen: std::net::SocketAddr,
+    config: LiveConfig,
     control: Arc<Mutex<ControlState>>,
 }
 
@@ -51,7 +48,7 @@ struct ControlState {
     /// The cluster map as last applied by the local metadata service.
     map: Option<watch::Receiver<Arc<ClusterMap>>>,
     /// The local metadata service, unless it has never started.
-    monitor: Option<Monitor>,
+    monitor: watch::Sender<Option<Monitor>>,
     data_dir_free_bytes: Option<u64>,
     /// The data directory and its device.
     data_disk: String,
@@ -61,6 +58,8 @@ struct ControlState {
     rdma_error: Option<String>,
     failing_filters: BTreeMap<String, String>,
     silent_adapters: BTreeMap<String, weft_state::fitness::Symptom>,
+    /// The guests of this server's adapter that have no path, if an adapter replies.
+    guests_without_path: Option<usize>,
     /// What keeps the agent from its certificate, or from confirming the security phase.
     security_obstacle: Option<String>,
     /// The latest probes of other nodes, and the map that they were made with.
@@ -90,7 +89,8 @@ impl ControlState {
 fn snapshot(control: &Mutex<ControlState>) -> Option<Snapshot> {
     let control = control.lock().unwrap_or_else(PoisonError::into_inner);
     let sample = control.current_sample();
-    let monitor = control.monitor.clone();
+    let monitor = control.monitor.borrow().clone();
+    let guests_without_path = control.guests_without_path;
     let map = control.latest_map()?;
     drop(control);
     let health = monitor.and_then(|monitor| monitor.health());
@@ -98,6 +98,7 @@ fn snapshot(control: &Mutex<ControlState>) -> Option<Snapshot> {
         map,
         owned: sample.map(|sample| (sample.report.clone(), sample.host_io.clone())),
         health,
+        guests_without_path,
     })
 }
 
@@ -113,13 +114,7 @@ impl Inspector {
         found.await.ok()?
     }
 
-    pub(super) fn new(
-        data: DataThread<DataThreadState>,
-        guests_file: PathBuf,
-        repositories: BTreeSet<String>,
-        peers: BTreeSet<String>,
-        metrics_listen: std::net::SocketAddr,
-    ) -> Self {
+    pub(super) fn new(data: DataThread<DataThreadState>, guests_file: PathBuf, config: LiveConfig) -> Self {
         let control = ControlState {
             noted_shutdown: LastKnown::read(&guests_file.with_file_name(shutdown::FILE)),
             ..ControlState::default()
@@ -127,9 +122,7 @@ impl Inspector {
         Self {
             data,
             guests_file,
-            repositories,
-            peers,
-            metrics_listen,
+            config,
             control: Arc::new(Mutex::new(control)),
         }
     }
@@ -182,7 +175,26 @@ impl Inspector {
     pub(super) fn set_metadata_service(&self, service: &MetadataService) {
         let mut control = self.control();
         control.map = Some(service.local_map());
-        control.monitor = Some(service.monitor());
+        control.monitor.send_replace(Some(service.monitor()));
+    }
+
+    /// Returns the local metadata service, which a restart of that service replaces.
+    pub(super) fn watch_monitor(&self) -> watch::Receiver<Option<Monitor>> {
+        self.control().monitor.subscribe()
+    }
+
+    pub(super) fn node_name(&self) -> String {
+        self.config.borrow().name.clone()
+    }
+
+    fn repositories(&self) -> BTreeSet<String> {
+        let config = self.config.borrow();
+        config
+            .api
+            .repositories
+            .iter()
+            .map(|one| one.name.clone())
+            .collect()
     }
 
     /// Returns the newest map that this agent has, without waiting for a leader or for the data thread.
@@ -199,8 +211,8 @@ impl Inspector {
         let mut tree = self.cluster_state(parts).await?;
         tree["version"] = json!(weft_common::version());
         tree["max_level"] = json!(Level::MAX);
-        tree["repositories"] = json!(self.repositories);
-        tree["metrics_listen"] = json!(self.metrics_listen);
+        tree["repositories"] = json!(self.repositories());
+        tree["metrics_listen"] = json!(self.config.borrow().metrics_listen);
         tree["stopping"] = json!(self.control().stopping);
         if let Some(obstacle) = &self.control().security_obstacle {
             tree["security_obstacle"] = json!(obstacle);

@@ -19,6 +19,8 @@ use weft_common::supervisor;
 use weft_security::Identity;
 use weft_state::security::Phase;
 
+use super::reload::LiveConfig;
+
 /// A configured certificate is read again after this time, so that a renewal needs no restart.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -58,7 +60,7 @@ impl Policy for Port {
 }
 
 /// Starts the listener, if it is configured.
-pub(super) fn serve(config: &Config, identity: &Identity) -> anyhow::Result<()> {
+pub(super) fn serve(config: &Config, live: LiveConfig, identity: &Identity) -> anyhow::Result<()> {
     let Some(address) = config.api_listen else {
         return Ok(());
     };
@@ -77,12 +79,13 @@ pub(super) fn serve(config: &Config, identity: &Identity) -> anyhow::Result<()> 
     let run = move || {
         tokio::runtime::LocalRuntime::new()?.block_on(supervisor::supervised("api-listener", async {
             let authenticator = Arc::new(Authenticator::new(port.identity.clone(), Client::new([control])?));
-            let repositories = port
-                .config
-                .repositories
-                .iter()
-                .map(|repository| (repository.name.clone(), opener(repository.clone())));
-            let routes = weft_api::routes(Arc::clone(&authenticator), repositories.collect());
+            let repositories = move || {
+                let config = live.borrow();
+                let all = config.api.repositories.iter();
+                all.map(|repository| (repository.name.clone(), opener(repository.clone())))
+                    .collect()
+            };
+            let routes = weft_api::routes(Arc::clone(&authenticator), Box::new(repositories));
             let routes = routes
                 .merge(weft_redfish::routes(authenticator))
                 .layer(map_request(add_remote));

@@ -4,11 +4,12 @@
 //! runner: the panic would follow the work from node to node, so restarting the agent would stop all volumes.
 
 use std::panic::AssertUnwindSafe;
+use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use futures_util::FutureExt as _;
-use futures_util::future::{join, join_all};
+use tokio::task::JoinHandle;
 use weft_client::{Client, Error, ErrorKind};
 use weft_common::config::{Config, PeerConfig, RepositoryConfig};
 use weft_common::supervisor;
@@ -21,29 +22,63 @@ use weft_transfer::backup::{Backups, run_schedules};
 use weft_transfer::replication::run_replications;
 
 use super::certificates::SharedMap;
+use super::reload::LiveConfig;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const PAUSE_AFTER_PANIC: Duration = Duration::from_secs(30);
 
-/// Starts the thread, if the configuration has a repository or a peer.
-pub(super) fn start(config: &Config, node: NodeId, identity: Identity, map: SharedMap) -> anyhow::Result<()> {
-    let repositories = config.api.repositories.clone();
-    let peers = config.peers.clone();
-    if repositories.is_empty() && peers.is_empty() {
-        return Ok(());
-    }
-    let control = config.control_address();
+/// Starts the thread as soon as the configuration has a repository or a peer.
+pub(super) fn start(mut config: LiveConfig, node: NodeId, identity: Identity, map: SharedMap) {
+    supervisor::spawn("runner-starter", async move {
+        let has_work = config.wait_for(|config| !wanted(config).is_empty()).await.is_ok();
+        if has_work && let Err(error) = start_thread(config, node, identity, map) {
+            supervisor::fail("backup-runner", format!("{error:#}"));
+        }
+    });
+}
+
+/// What one runner is for.
+#[derive(Clone, PartialEq, Eq)]
+enum Subject {
+    Repository(RepositoryConfig),
+    Peer(PeerConfig),
+}
+
+fn wanted(config: &Config) -> Vec<Subject> {
+    let repositories = config.api.repositories.iter().cloned().map(Subject::Repository);
+    repositories
+        .chain(config.peers.iter().cloned().map(Subject::Peer))
+        .collect()
+}
+
+fn start_thread(
+    mut config: LiveConfig,
+    node: NodeId,
+    identity: Identity,
+    map: SharedMap,
+) -> anyhow::Result<()> {
+    let control = config.borrow().control_address();
     let run = move || {
         tokio::runtime::LocalRuntime::new()?.block_on(async {
             let client = Client::new([control])?.with_identity(identity);
-            let runners = Runners { client, node, map };
-            let backups = join_all(repositories.iter().map(|repository| runners.back_up(repository)));
-            join(
-                backups,
-                join_all(peers.iter().map(|peer| runners.replicate(peer))),
-            )
-            .await;
-            anyhow::Ok(())
+            let runners = Rc::new(Runners { client, node, map });
+            let mut running: Vec<(Subject, JoinHandle<()>)> = Vec::new();
+            // A reload leaves the runners alone whose configuration has not changed.
+            loop {
+                let mut wanted = wanted(&config.borrow_and_update());
+                for (_, task) in running.extract_if(.., |(subject, _)| !wanted.contains(subject)) {
+                    task.abort();
+                    _ = task.await;
+                }
+                wanted.retain(|subject| running.iter().all(|(known, _)| known != subject));
+                for subject in wanted {
+                    let task = tokio::task::spawn_local(Rc::clone(&runners).run(subject.clone()));
+                    running.push((subject, task));
+                }
+                if config.changed().await.is_err() {
+                    return anyhow::Ok(());
+                }
+            }
         })
     };
     let reported = || run().inspect_err(|error| supervisor::fail("backup-runner", format!("{error:#}")));
@@ -61,6 +96,13 @@ struct Runners {
 }
 
 impl Runners {
+    async fn run(self: Rc<Self>, subject: Subject) {
+        match &subject {
+            Subject::Repository(repository) => self.back_up(repository).await,
+            Subject::Peer(peer) => self.replicate(peer).await,
+        }
+    }
+
     /// Runs `work` whenever `runner_in` names this node. `work` ends only by a panic, which `report_panic` then records.
     async fn run_while_assigned(
         &self,

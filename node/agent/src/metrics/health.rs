@@ -57,6 +57,10 @@ weft_proto::metrics! {
         "The part of a pool's capacity that a rebuild would need. Only the leader exports this metric.";
     POOL_PROVISIONED = "weft_pool_provisioned_bytes", Gauge, "bytes", ["pool"],
         "Sum of the sizes of a pool's volumes. Only the leader exports this metric.";
+    POOL_GROWTH = "weft_pool_growth_bytes_per_day", Gauge, "bytes per day", ["pool"],
+        "Data by which a pool grows in a day, once it has two days of history. Only the leader exports this metric.";
+    POOL_FULL_IN = "weft_pool_full_in_seconds", Gauge, "seconds", ["pool"],
+        "Time until a growing pool is full, if that is less than ten years. Only the leader exports this metric.";
     POOL_TIER_FILL = "weft_pool_tier_fill_ratio", Gauge, "", ["pool", "tier"],
         "Share of the drives that is allocated, for a pool with a fast pool, by tier: fast or capacity. Only the leader \
          exports this metric.";
@@ -114,6 +118,8 @@ weft_proto::metrics! {
          its 250 oldest volumes, once one has waited or a limit is set.";
     SHUT_DOWN = "weft_cluster_shut_down", Gauge, "", [],
         "1 if the cluster is shut down by this agent's last map, otherwise 0. The alerts about missing agents are silent then.";
+    WITHOUT_PATH = "weft_agent_adapter_guests_without_path", Gauge, "", [],
+        "Virtual machines of the adapter on this agent's server that have no usable path to their volume. Those guests wait.";
     VOLUMES_OMITTED = "weft_agent_volumes_without_metrics", Gauge, "volumes", [],
         "Volumes that this agent serves beyond the 250 for which it exports series.";
 }
@@ -125,6 +131,8 @@ pub(crate) struct Snapshot {
     pub(crate) owned: Option<(AgentReport, BTreeMap<VolumeId, HostIo>)>,
     /// The cluster's health, if this agent leads.
     pub(crate) health: Option<ClusterHealth>,
+    /// The guests of this server's adapter that have no path, if an adapter replies.
+    pub(crate) guests_without_path: Option<usize>,
 }
 
 /// The lines of each metric.
@@ -152,6 +160,9 @@ impl Snapshot {
         let mut series = Series::default();
         if self.map.cluster.is_some() {
             series.add(SHUT_DOWN, &[], u8::from(self.map.shutdown.is_some()));
+        }
+        if let Some(guests) = self.guests_without_path {
+            series.add(WITHOUT_PATH, &[], guests);
         }
         if let Some((report, host_io)) = &self.owned {
             self.add_owned(&mut series, report, host_io);
@@ -330,6 +341,12 @@ impl Snapshot {
                     capacity.rebuild_room_bytes().unwrap_or(0),
                 );
                 series.add(POOL_PROVISIONED, &[&pool.name], capacity.provisioned_bytes);
+                if let Some(bytes) = capacity.growth_bytes_per_day {
+                    series.add(POOL_GROWTH, &[&pool.name], bytes);
+                }
+                if let Some(seconds) = capacity.full_in_seconds {
+                    series.add(POOL_FULL_IN, &[&pool.name], seconds);
+                }
             }
         }
     }
@@ -419,6 +436,7 @@ mod tests {
             map: Arc::new(state.map),
             owned: Some((report, ids().map(|id| (id, HostIo::default())).collect())),
             health: Some(health),
+            guests_without_path: None,
         };
         let text = snapshot.render();
         let with_volume = text.lines().filter(|line| line.contains("{volume="));

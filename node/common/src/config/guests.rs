@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
+use weft_client::adapter_protocol::CONTROL_SOCKET;
 
 /// Where guests' sockets may be, and who may connect to them. Whoever connects has full access to the volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +18,13 @@ pub struct GuestsConfig {
     pub socket_group: Option<Account>,
     /// The sockets' permissions in octal, such as `"0660"`.
     pub socket_mode: String,
+    /// The control socket of this server's adapter, whose guests the agent's metrics cover.
+    #[serde(skip_serializing_if = "is_usual_socket")]
+    pub adapter_socket: PathBuf,
+}
+
+fn is_usual_socket(path: &std::path::Path) -> bool {
+    path.as_os_str() == CONTROL_SOCKET
 }
 
 /// A user or a group.
@@ -36,6 +44,7 @@ impl Default for GuestsConfig {
             socket_owner: None,
             socket_group: None,
             socket_mode: "0600".to_owned(),
+            adapter_socket: CONTROL_SOCKET.into(),
         }
     }
 }
@@ -46,6 +55,7 @@ impl GuestsConfig {
         "socket_owner",
         "socket_group",
         "socket_mode",
+        "adapter_socket",
     ];
 
     /// The permission bits.

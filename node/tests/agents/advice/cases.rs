@@ -11,6 +11,7 @@ use weft_state::map::DriveClass;
 use weft_state::map::DriveCondition::{Slow, Unreachable};
 use weft_state::map::DriveState::{Failed, Offline};
 use weft_state::model::GapCommand;
+use weft_state::notifications::{Channel, HealthUpdate, NotifyCommand, Severity};
 use weft_state::rule::PlacementCommand;
 use weft_state::secrets::{Held, Holder, Kind, Requirement, SecretStatus};
 use weft_state::services::replication::Replica;
@@ -137,6 +138,7 @@ cases! {
     pool_full_of_trash: PoolFull, three(), fill_the_trash, [Run("trash purge")];
     pool_nearly_full: PoolNearlyFull, three(), |w| { w.snapshot(0); w.fill_until(Code::PoolNearlyFull) },
         [See("snapshot list"), ADD_DRIVES];
+    pool_full_soon: PoolFullSoon, three(), grow_fast, [ADD_DRIVES];
     pool_overcommitted: PoolOvercommitted, three(), |_| (), [ADD_DRIVES];
     pool_overcommitted_by_its_quota: PoolOvercommitted, three(), |w| { w.add_drives(); set_quota(w) },
         [RunWith("pool set default --quota", "8GiB")];
@@ -156,6 +158,9 @@ cases! {
     copy_stalled_gets_drives: CopyStalled, three(), flatten_into_a_full_pool, [ADD_DRIVES];
     copy_stalled_is_cancelled: CopyStalled, three(), flatten_into_a_full_pool, [Run("volume flatten")];
     copy_stalled_is_deleted: CopyStalled, three(), |w| w.create_volume("image.importing"), [Run("volume delete")];
+
+    // Notifications.
+    receiver_failing: ReceiverFailing, World::at(Level::MAX, 2, 1), add_failing_receiver, [Run("notify remove")];
 
     // De-duplication.
     shared_overcommitted: SharedOvercommitted, three(), |w| { turn_dedup_on(w); w.shared_bytes = 3 << 30 }, [ADD_DRIVES];
@@ -345,4 +350,34 @@ fn lose_a_host_secret(world: &mut World) {
     };
     world.leader.state.map.secrets.insert(holder.clone(), status);
     world.leader.state.secrets.insert(holder, held);
+}
+
+/// Records three days in which the pool has grown so fast that it lasts ten more.
+fn grow_fast(world: &mut World) {
+    world.raise_level(Level::MAX);
+    let state = &world.leader.state;
+    let free_bytes = state
+        .pool_capacity(&state.map.pools[&POOL], &Default::default())
+        .free_bytes;
+    for day in 0..3 {
+        let time = weft_client::unix_now() - (3 - day) * DAY;
+        world.apply(NotifyCommand::Update(Box::new(HealthUpdate {
+            revision: day,
+            usage: Some((time, [(POOL, day * free_bytes / 10)].into())),
+            ..HealthUpdate::default()
+        })));
+    }
+}
+
+fn add_failing_receiver(world: &mut World) {
+    world.apply(NotifyCommand::Add {
+        name: "chat".to_owned(),
+        channel: Channel::Webhook(weft_state::secrets::Secret::new("http://127.0.0.1:1".to_owned())),
+        shown: String::new(),
+        min_severity: Severity::Warning,
+    });
+    world.apply(NotifyCommand::Failed {
+        name: "chat".to_owned(),
+        reason: "refused".to_owned(),
+    });
 }

@@ -151,6 +151,7 @@ fn every_caller_without_the_right_is_refused_logged_and_counted() {
         "DetachGuest",
         "Recover",
         "Examine",
+        "TestReceiver",
     ];
     let replication = ["ListPoint", "ReadPoint", "ShowPeer"];
     let members = [

@@ -274,6 +274,29 @@ impl Engine {
         }
         .boxed_local()
     }
+
+    /// Returns the data that only the `deleted` snapshots hold, after compression and without shared blocks.
+    ///
+    /// # Errors
+    /// `NoSuchSnapshot`, or the map cannot be read.
+    pub fn freed_bytes(
+        &self,
+        deleted: std::collections::BTreeSet<SnapshotId>,
+    ) -> LocalBoxFuture<'_, Result<u64, VolumeError>> {
+        let core = &self.0;
+        async move {
+            loop {
+                core.check_serving()?;
+                deleted
+                    .iter()
+                    .try_for_each(|snapshot| check_exists(core, *snapshot))?;
+                if let Some(bytes) = core.map().freed_bytes(&deleted, core.size_blocks()).await? {
+                    return Ok(bytes.next_multiple_of(BLOCK_BYTES as u64));
+                }
+            }
+        }
+        .boxed_local()
+    }
 }
 
 fn check_exists(core: &Core, snapshot: SnapshotId) -> Result<(), VolumeError> {

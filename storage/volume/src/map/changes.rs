@@ -1,5 +1,6 @@
 //! What layers hold, from the map alone: the blocks in which two snapshots differ, and those that only one has.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use weft_proto::id::{Sequence, SnapshotId};
@@ -302,6 +303,60 @@ impl PageMap {
         };
         let is_valid = self.visit_exclusive(of, 0..blocks, count).await?;
         Ok(is_valid.then(|| bytes.div_ceil(BLOCK_BYTES as u64)))
+    }
+
+    /// Counts the bytes that no state would see any more without the `deleted` snapshots. The volume has `blocks`. Returns
+    /// `None` if the layers have changed meanwhile.
+    pub(crate) async fn freed_bytes(
+        &self,
+        deleted: &BTreeSet<SnapshotId>,
+        blocks: u64,
+    ) -> Result<Option<u64>, MapError> {
+        let (tree, all, prunings) = {
+            let layers = self.layers.borrow();
+            (layers.tree.clone(), layers.all.clone(), layers.prunings)
+        };
+        let is_read = |layer: LayerNumber| {
+            layer == tree.top().1
+                || tree.nodes()[&layer]
+                    .snapshot
+                    .is_some_and(|id| !deleted.contains(&id))
+        };
+        let own = deleted.iter().filter_map(|id| tree.find(*id));
+        let unread = own.flat_map(|layer| tree.chain(layer).take_while(|layer| !is_read(*layer)));
+        let mut bytes = 0;
+        for layer in BTreeSet::from_iter(unread) {
+            let children = |layer| Vec::from_iter(tree.children(layer));
+            // Each later layer that a block may have to pass to be seen, with that layer's children.
+            let mut later: BTreeMap<LayerNumber, (Keys<'_>, Vec<LayerNumber>)> = BTreeMap::new();
+            let first = children(layer);
+            let mut sweep = self.sweep_layer(&all[&layer], blocks, 0);
+            while let Some(extent) = sweep.next().await? {
+                let Some(Cell::Data(entry)) = extent.cell else {
+                    continue;
+                };
+                let mut pending = first.clone();
+                let mut is_seen = false;
+                while !is_seen && let Some(next) = pending.pop() {
+                    let (keys, below) = match later.entry(next) {
+                        std::collections::btree_map::Entry::Occupied(known) => known.into_mut(),
+                        std::collections::btree_map::Entry::Vacant(new) => {
+                            let mut sweep = self.sweep_layer(&all[&next], blocks, extent.start);
+                            let current = sweep.next().await?;
+                            new.insert((Keys { sweep, current }, children(next)))
+                        }
+                    };
+                    if !keys.has(extent.start).await? {
+                        is_seen = is_read(next);
+                        pending.extend(&*below);
+                    }
+                }
+                if !is_seen && Reference::of(&entry).is_none() {
+                    bytes += entry.packing.bytes().len() as u64;
+                }
+            }
+        }
+        Ok((self.prunings() == prunings).then_some(bytes))
     }
 
     /// Turns a page of the blocks `within` that all children of a [hidden branch](Self::hidden_branches) have superseded

@@ -21,16 +21,15 @@ use weft_state::services::replication::PointId;
 use weft_volume::engine::Engine;
 use weft_volume::scheduler::Class;
 
-use super::{BLOCK, DataService, blocks, check_readable, live_device, of_block_error, running_filters};
+use super::{
+    BLOCK, DataService, READS_MAX, blocks, check_readable, live_device, of_block_error, running_filters,
+};
 use crate::data::Shard;
 use crate::filters;
 
 /// The calls for points that an agent works on at once. Other such calls wait, so that a second site neither takes the drives
 /// from hosts nor uses up the calls of backups. Guessed.
 pub(super) const POINT_CALLS_MAX: usize = 4;
-
-/// The ranges that one call reads at once.
-const READS_MAX: usize = 8;
 
 /// The volume and the writer of each write to a replica that has not ended.
 #[derive(Default)]
@@ -292,7 +291,13 @@ impl DataService {
         let scope = scope
             .transpose()
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let peer = self.peers.iter().find(|peer| peer.name == name).cloned();
+        let peer = self
+            .config
+            .borrow()
+            .peers
+            .iter()
+            .find(|peer| peer.name == name)
+            .cloned();
         let peer = peer.ok_or_else(|| Status::not_found("this agent has no such peer"))?;
         let permit = self.admit()?;
         // The peer's map may be large, and this thread sends Raft's heartbeats.

@@ -1,9 +1,12 @@
 //! Probes the management addresses of this node's share of the managed adapters, so that health can name a dead adapter.
+//! Also asks this server's own adapter for its guests, so that the agents' scrape job covers them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
+use weft_client::AdapterHandle;
+use weft_client::adapter_protocol::Request;
 use weft_proto::id::NodeId;
 use weft_state::ClusterMap;
 use weft_state::fitness::Symptom;
@@ -19,6 +22,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 const PROBES_MAX: usize = 64;
 
 impl Inspector {
+    pub(super) async fn watch_own_adapter(self) {
+        let adapter = AdapterHandle::local(&self.config.borrow().guests.adapter_socket);
+        loop {
+            let status = tokio::time::timeout(CONNECT_TIMEOUT, adapter.call(Request::Status)).await;
+            let status = status.ok().and_then(Result::ok);
+            self.control().guests_without_path = status.map(|status| status.guests_without_path());
+            tokio::time::sleep(ROUND_INTERVAL).await;
+        }
+    }
+
     pub(super) async fn probe_adapters(self) {
         let mut last = BTreeMap::new();
         loop {

@@ -62,6 +62,7 @@ impl Inspector {
         supervisor::spawn("rdma-watcher", self.clone().watch_rdma());
         supervisor::spawn("filter-watcher", self.clone().watch_filters());
         supervisor::spawn("adapter-prober", self.clone().probe_adapters());
+        supervisor::spawn("adapter-watcher", self.clone().watch_own_adapter());
         supervisor::spawn("link-prober", self.clone().probe_links(client.clone()));
         supervisor::spawn("delay-watcher", self.clone().watch_delays(client.clone()));
         let mut sender = ReportSender::new(client.clone());
@@ -110,8 +111,8 @@ impl Inspector {
 
     fn agent_status(&self) -> AgentStatus {
         let mut control = self.control();
-        let pending = control
-            .monitor
+        let monitor = control.monitor.borrow().clone();
+        let pending = monitor
             .as_ref()
             .map_or(Duration::ZERO, |monitor| monitor.pending_sync());
         metrics::gauge!(PENDING_SYNC).set(pending);
@@ -123,8 +124,14 @@ impl Inspector {
             }),
             version: weft_common::version().to_owned(),
             max_level: Level::MAX,
-            repositories: self.repositories.clone(),
-            peers: self.peers.clone(),
+            repositories: self.repositories(),
+            peers: self
+                .config
+                .borrow()
+                .peers
+                .iter()
+                .map(|peer| peer.name.clone())
+                .collect(),
             filters: crate::filters::installed(),
             clock: Some(weft_security::clock::system_time()),
             rdma_error: control.rdma_error.clone(),
@@ -132,7 +139,7 @@ impl Inspector {
             silent_adapters: control.silent_adapters.clone(),
             data_dir_free_bytes: control.data_dir_free_bytes,
             failed_task: supervisor::failure().map(str::to_owned),
-            raft_error: match &control.monitor {
+            raft_error: match &monitor {
                 Some(monitor) => monitor.raft_error(),
                 None => Some("its metadata service cannot start".to_owned()),
             },
