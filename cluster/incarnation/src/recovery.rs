@@ -40,6 +40,9 @@ use topology::Topology;
 
 /// The note on a volume that no record lists.
 pub const MAY_BE_DELETED: &str = "no record says that it still existed, so it may be a deleted volume";
+/// The note on a deleted base or store that is restored.
+const STILL_NEEDED: &str =
+    "it was deleted, and returns because the older state of another volume has blocks in it";
 /// The note on a volume that the missing drives can read and write by themselves.
 pub const MAY_HAVE_SERVED_ALONE: &str =
     "the missing drives may have served it without the others, so blocks may have older contents";
@@ -227,7 +230,7 @@ fn attempt<'a>(
             next.volume = next.volume.max(absence.unknown.end.0);
         }
         raise_above(&mut next, &scanned);
-        let (mut findings, mut deleted) = (Vec::new(), BTreeSet::new());
+        let mut findings = Vec::new();
         let mut chosen: BTreeMap<VolumeId, Chosen> = BTreeMap::new();
         let mut drafts = Vec::new();
         let expected = topology
@@ -238,11 +241,11 @@ fn attempt<'a>(
         let expected = BTreeSet::from_iter(expected.copied());
         let ids = BTreeSet::from_iter(scanned.keys().chain(&expected).copied());
         // Newest first: of two volumes with one name, the older was deleted.
-        for id in ids.into_iter().rev() {
-            if topology.catalog.has_deleted(id) && !topology.returned.may_bring_back(id) {
-                deleted.insert(id);
-                continue;
-            }
+        let is_deleted =
+            |id: &VolumeId| topology.catalog.has_deleted(*id) && !topology.returned.may_bring_back(*id);
+        let (mut deleted, mut pending): (BTreeSet<_>, BTreeSet<_>) = ids.into_iter().partition(is_deleted);
+        let mut needed = BTreeSet::new();
+        while let Some(id) = pending.pop_last() {
             let hint = topology.hint.as_ref().and_then(|map| map.volumes.get(&id));
             let mut finding = Finding {
                 id,
@@ -263,7 +266,9 @@ fn attempt<'a>(
                     None
                 }
             };
-            if !expected.contains(&id) {
+            if needed.contains(&id) {
+                finding.notes.push(STILL_NEEDED.into());
+            } else if !expected.contains(&id) {
                 finding.notes.push(MAY_BE_DELETED.into());
             }
             if choices.without.contains(&finding.name) || choices.without.contains(&id.to_string()) {
@@ -271,11 +276,23 @@ fn attempt<'a>(
             } else if let Some(mut found) = found {
                 topology.note_listed_drives(&*env, &found.newest.bands);
                 drafts.append(&mut found.newest.bands);
+                // The missing drives may have a newer root, which did without a base or a store that was deleted since.
+                let services = &found.record.services;
+                let sources = services
+                    .cloned_from()
+                    .into_iter()
+                    .chain(services.sharing.held_snapshots().copied());
+                for source in sources.filter(|_| !topology.missing.is_empty()) {
+                    if deleted.remove(&source.volume) {
+                        needed.insert(source.volume);
+                        pending.insert(source.volume);
+                    }
+                }
                 chosen.insert(id, found);
             }
             findings.push(finding);
         }
-        findings.reverse();
+        findings.sort_by_key(|finding| finding.id);
         for finding in &mut findings {
             if let Some(found) = chosen.get(&finding.id) {
                 check_missing(&topology, found, &drafts, finding);
@@ -460,7 +477,8 @@ fn check_stores(chosen: &BTreeMap<VolumeId, Chosen>, findings: &mut [Finding]) {
         if section.is_some_and(|snapshot| !snapshot.is_empty())
             && !holds.any(|hold| complete.contains(&hold.volume))
         {
-            let note = "its pool's store is left out or not complete, so its shared blocks may be unreadable";
+            let note =
+                "its pool's store is doubtful, lost or left out, so its shared blocks may be unreadable";
             finding.worsen(Verdict::Doubtful, note.into());
         }
     }
@@ -479,7 +497,7 @@ fn check_bases(chosen: &BTreeMap<VolumeId, Chosen>, findings: &mut [Finding]) {
             snapshot.is_some_and(|snapshot| snapshot.uuid == base.uuid)
         };
         if !services.cloned_from().iter().all(is_complete) {
-            let note = "the volume that it was cloned from is left out or not complete, so its inherited blocks may be \
+            let note = "the volume that it was cloned from is doubtful, lost or left out, so its inherited blocks may be \
                         unreadable";
             finding.worsen(Verdict::Doubtful, note.into());
         }

@@ -63,6 +63,12 @@ pub struct PoolCapacity {
     /// The part of `free_bytes` that flattening, imports and restores may take.
     #[serde(default)]
     pub free_for_copies_bytes: Option<u64>,
+    /// The data by which the pool grows in a day. Health sets it once it has two days of history.
+    #[serde(default)]
+    pub growth_bytes_per_day: Option<i64>,
+    /// The time until the pool is full, if that is less than ten years. Health sets it.
+    #[serde(default)]
+    pub full_in_seconds: Option<u64>,
 }
 
 impl PoolCapacity {
@@ -223,11 +229,13 @@ impl ClusterState {
             self.kept_for_fast_tiers_mib(pool, &ledger)
         };
         let kept_mib = space.reserve_mib() + ledger.reserve.open_mib + for_fast_tiers_mib;
+        // The ledger's columns are those of the bands that are granted now, which may have less parity.
+        let granted = map.rule(pool).terms(geometry).geometry;
         let room_beside = |live, fill, inbound_mib: u64| {
             stated_bytes(
                 room_in(&ledger.columns, live, fill),
                 kept_mib + space.quarantined_mib + inbound_mib * 100 / fill,
-                geometry,
+                granted,
             )
         };
         let guaranteed_of = |volume: &Volume| volume.guaranteed_bytes(data_of(volume));
@@ -297,6 +305,8 @@ impl ClusterState {
             worst_outage_bytes: within_total(forecast.worst_outage()),
             degraded_bytes,
             free_for_copies_bytes: (ledger.allocatable_mib > 0).then_some(for_copies),
+            growth_bytes_per_day: None,
+            full_in_seconds: None,
         }
     }
 }

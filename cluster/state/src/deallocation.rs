@@ -8,8 +8,10 @@ mod tests;
 use weft_proto::band::ChunkAddress;
 use weft_proto::id::{DriveId, IncarnationId};
 
+use crate::Feature;
 use crate::command::drives::QuarantinedChunk;
 use crate::map::Drive;
+use crate::map::DriveState;
 use crate::replay::OldFeature;
 use crate::space::DriveSpace;
 use crate::{ClusterMap, ClusterState, Refusal, Reply};
@@ -36,10 +38,21 @@ impl ClusterMap {
             && self.outdated.is_none()
             && self.in_service(drive)
             && !drive.is_leaving()
+            && !self.may_need_freed_chunks()
             && !self
                 .pools
                 .values()
                 .any(|pool| pool.is_low_on_space && pool.uses(drive))
+    }
+
+    /// Whether a server with data is down. If it is gone for good, the chunks that were freed while the other servers were away
+    /// may be all that `weft recover` has.
+    fn may_need_freed_chunks(&self) -> bool {
+        let mut drives = self
+            .drives
+            .values()
+            .filter(|drive| drive.state != DriveState::Removed);
+        self.supports(Feature::Outages) && drives.any(|drive| !drive.is_evacuated && !self.is_home_up(drive))
     }
 }
 

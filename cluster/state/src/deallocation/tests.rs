@@ -199,3 +199,16 @@ fn nothing_is_deallocated_after_a_recovery_until_the_rate_is_set() {
     cluster.accept(set(256));
     assert_eq!(drain(&mut cluster), mibs);
 }
+
+#[test]
+fn freed_chunks_stay_while_a_server_with_data_is_down() {
+    let mut cluster = served(Level::MAX);
+    drain(&mut cluster);
+    let mibs = free_chunks(&mut cluster);
+    cluster.accept(Command::MarkDead {
+        incarnation: IncarnationId(1),
+    });
+    assert_eq!(drain(&mut cluster), Vec::<u32>::new());
+    cluster.start(NodeId(1));
+    assert_eq!(drain(&mut cluster), mibs);
+}

@@ -113,13 +113,19 @@ impl ClusterMap {
     /// volume can bypass it.
     #[must_use]
     pub fn rule_for(&self, volume: &Volume, pool: &Pool) -> Rule {
+        if self.can_bypass(volume, pool) {
+            self.rule(pool).with_full_parity()
+        } else {
+            self.rule(pool)
+        }
+    }
+
+    /// Whether `pool` is a fast pool that `volume` does without once that pool takes no writes. A zoned pool needs its fast pool.
+    #[must_use]
+    pub fn can_bypass(&self, volume: &Volume, pool: &Pool) -> bool {
         let own = [volume.pool, volume.next_placement().pool];
         let is_needed = |id: &PoolId| *id == pool.id || self.pools.get(id).is_some_and(|own| own.is_zoned);
-        if own.iter().any(is_needed) {
-            self.rule(pool)
-        } else {
-            self.rule(pool).with_full_parity()
-        }
+        !own.iter().any(is_needed)
     }
 
     /// Returns how the drives in service are spread. The count ends once there is a domain for each column of any narrowest

@@ -127,6 +127,45 @@ fn the_manual_leads_through_the_set_up_the_loss_of_a_room_and_its_return() {
 }
 
 #[test]
+#[ignore = ".ci/full slow"]
+fn a_stale_clone_gets_back_the_base_that_was_deleted_during_the_outage() {
+    let directory = folder();
+    let mut agents = site(directory.path(), &[("east", 3), ("west", 3), ("third", 0)]);
+    expect(&agents, "node witness n3", 0, "");
+    expect(&agents, "pool set default --stretched", 0, "2+4");
+    expect(&agents, "volume create base --size 64MiB", 0, "");
+    write(&agents, &attach(&agents, "base"), 1);
+    expect(&agents, "snapshot create base s", 0, "");
+    expect(&agents, "volume clone base@s clone", 0, "");
+    let subnqn = attach(&agents, "clone");
+    verify(&agents, &subnqn, 1);
+    // Its root then names the base.
+    expect(&agents, "snapshot create clone s", 0, "");
+    expect(&agents, "snapshot delete clone s", 0, "");
+
+    kill(&mut agents, 0..1);
+    write(&agents, &subnqn, 2);
+    // The bands have less parity now, and the pool still has room.
+    assert!(json(&agents, "status")["pools"][0]["free_for_hosts_bytes"].as_u64() > Some(16 << 20));
+    expect(&agents, "volume flatten clone --wait", 0, "");
+    expect(&agents, "volume delete base --force", 0, "");
+    kill(&mut agents, 1..2);
+    start(&mut agents, 0..1);
+    eventually(&agents, "health", 2, "volumes need its data");
+    expect(&agents, "node out n2", 0, "");
+    let knows_deletion = |agents: &Agents| {
+        let plan = recover(agents, &["--accept-loss", "--dry-run"]).1;
+        plan.to_string().contains("it was deleted, and returns")
+    };
+    agents
+        .wait_until("the drives know of the deletion", knows_deletion)
+        .unwrap();
+    let (code, report) = recover(&agents, &["--accept-loss", "--yes"]);
+    assert_eq!(code, 0, "{report}");
+    verify(&agents, &subnqn, 1);
+}
+
+#[test]
 fn a_witness_from_a_backup_gives_a_stale_server_no_majority() {
     let directory = folder();
     let mut agents = site(directory.path(), &[("rack1", 2), ("rack1", 2), ("rack1", 0)]);
