@@ -140,7 +140,15 @@ pub fn missing_spare(map: &ClusterMap, drives: &[&Drive]) -> Option<Message> {
             && drive.out == Some(Origin::Operator)
             && drive.draining.is_none()
     });
+    let is_awaited = |other: &&Drive| !other.is_leaving() && !map.is_home_up(other);
+    let mut awaited = map.installed_drives(pool).filter(is_awaited);
     let addition = match (drives, pool.domain) {
+        _ if is_home_up && let Some(node) = awaited.find_map(|other| map.home_node(other)) => {
+            message!(
+                "bring {} back, or join another server with drives (`weft join`)",
+                node.name
+            )
+        }
         _ if let Some(drive) = out.find(|drive| !lacks_domains(pool, Some(drive))) => {
             message!("run `weft drive in {}`, or add a drive", drive.name)
         }

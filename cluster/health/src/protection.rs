@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use weft_message::message;
 use weft_proto::id::VolumeId;
 use weft_state::map::{Node, Volume};
-use weft_state::model::{Closing, Gap, Harm, Need, Operation, Protection, Source, SourceRole};
+use weft_state::model::{Cause, Closing, Gap, Harm, Need, Operation, Protection, Source, SourceRole};
 use weft_state::redundancy::VolumeHealth;
 use weft_state::report::Reports;
 use weft_state::{ClusterMap, ClusterState};
@@ -214,13 +214,22 @@ pub(crate) fn check_gaps(
     let volumes = map.volumes_for(Operation::Provision);
     let mut verdicts =
         Vec::from_iter(volumes.filter_map(|volume| Some((volume, protections.get(&volume.id)?))));
+    // The volume inherits the health of a base or a store that an outage has weakened.
+    let is_of_outage = |gap: &Gap| {
+        let holder = protections
+            .get(&gap.holder)
+            .filter(|_| gap.closing == Closing::BySource);
+        let is_repair = |own: &Gap| matches!(own.cause, Cause::LessParity | Cause::SharedDomain);
+        matches!(gap.cause, Cause::WeakerBase | Cause::WeakerStore)
+            && holder.is_some_and(|holder| !holder.gaps.is_empty() && holder.gaps.iter().all(is_repair))
+    };
     // A check has the action of its first volume.
     verdicts.sort_by_key(|(_, protection)| !protection.gaps.iter().any(Gap::is_blocked));
     for (volume, protection) in verdicts {
         let gaps = protection
             .gaps
             .iter()
-            .filter(|gap| gap.is_risk(protection) || gap.is_blocked());
+            .filter(|gap| gap.is_risk(protection) && !is_of_outage(gap) || gap.is_blocked());
         if let Some(gap) = gaps.min_by_key(|gap| (gap.closing == Closing::Declined, !gap.is_blocked())) {
             let severity = if gap.closing == Closing::Declined {
                 Severity::Note

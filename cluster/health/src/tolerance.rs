@@ -129,7 +129,13 @@ impl<'a> Margins<'a> {
         };
         for (pool, geometry) in map.present_and_next_tiers(volume) {
             let known = self.new_bands.entry((pool.id, geometry, volume.pool));
-            let assess = || of_new_bands(map, pool, map.rule_for(volume, pool), geometry, &self.refusing);
+            let assess = || {
+                let mut new = of_new_bands(map, pool, map.rule_for(volume, pool), geometry, &self.refusing);
+                if map.can_bypass(volume, pool) {
+                    new.served = new.intact;
+                }
+                new
+            };
             tolerance = tolerance.least(*known.or_insert_with(assess));
         }
         let paths = match &volume.presentation {

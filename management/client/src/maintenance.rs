@@ -289,6 +289,7 @@ impl<'a> Outage<'a> {
         }
         map.present_and_next_tiers(volume)
             .into_iter()
+            .filter(|(pool, _)| !map.can_bypass(volume, pool))
             .find_map(|(pool, geometry)| {
                 let is_usable = |drive: &&Drive| pool.uses(drive) && !missing.missing.contains(&drive.id);
                 let usable = map.spread(pool, view::drives(map).filter(is_usable));

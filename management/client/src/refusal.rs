@@ -142,7 +142,12 @@ impl From<Refusal> for Error {
 /// The hint for a node or drive that cannot be removed yet.
 fn how_to_empty(map: &ClusterMap, noun: &str, name: &str, drives: &[&Drive], works: bool) -> Message {
     let step = if !drives.is_empty() && drives.iter().all(|drive| drive.is_leaving()) {
-        message!("wait until the data has moved; `weft rebuild watch` shows the progress")
+        let wait = message!("wait until the data has moved; `weft rebuild watch` shows the progress");
+        if works {
+            wait
+        } else {
+            message!("{wait}, and `weft health` says if the data can come only from this {noun}")
+        }
     } else if works {
         message!("run `weft {noun} drain {name} --wait` first")
     } else {

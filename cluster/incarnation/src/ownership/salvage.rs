@@ -285,8 +285,9 @@ impl Ownership {
     pub(super) async fn salvage_order(&self, grant: &EpochGrant) -> Option<SalvageOrder> {
         let volume = self.volume(grant.volume)?;
         let request = volume.salvage.ordered()?;
-        let is_recovering = matches!(volume.phase, Phase::Recovering { .. });
-        let interrupted = (is_recovering && grant.recover != request.recovers).then(|| {
+        // After a handover there is no log to replay, so the salvage loses no more than the operator has confirmed.
+        let replays = matches!(volume.phase, Phase::Recovering { .. }) && grant.recover.is_some();
+        let interrupted = (replays && grant.recover != request.recovers).then(|| {
             "its owner has failed meanwhile; see `weft volume show`, and run the command again if need be"
                 .to_owned()
         });

@@ -215,6 +215,7 @@ fn pages_of_events_neither_skip_nor_repeat() {
         let events = (after.unwrap_or(0) + 1..=7).map(event).map(Into::into).collect();
         let page = EventPage::new(
             &EventQuery {
+                since: None,
                 subject,
                 after,
                 limit,

@@ -180,7 +180,7 @@ fn a_fast_pool_that_has_lost_too_many_drives_is_bypassed() {
     expect(&agents, "volume create v --size 64MiB", 0, "");
     let subnqn = attach(&agents, "v");
     write_data(&agents, &subnqn);
-    eventually(&agents, "health", 0, "`weft pool set fast --shards-per-domain 2`");
+    eventually(&agents, "health", 0, "may fail 1 server");
 
     std::fs::write(&agents.list[1].config.drives[0].path, []).unwrap();
     eventually(&agents, "health", 1, "fast_pool_down");
