@@ -133,6 +133,7 @@ impl weft_bench::Agents for Agents {
                 location: directory.display().to_string(),
                 key_file: None,
                 no_encrypt: false,
+                append_only: false,
             }],
             ..ApiConfig::default()
         });

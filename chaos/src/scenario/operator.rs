@@ -49,6 +49,7 @@ pub(super) fn configure(agents: &mut Agents, directory: &Path) -> anyhow::Result
     agents.set_key_file(&directory.join(CLUSTER_KEYS));
     let repository = RepositoryConfig {
         no_encrypt: false,
+        append_only: false,
         name: REPOSITORY.to_owned(),
         location: directory.join(REPOSITORY).display().to_string(),
         key_file: Some(directory.join(BACKUP_KEY)),

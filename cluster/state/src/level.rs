@@ -119,6 +119,12 @@ features! {
         Outages,
         /// The history has the findings of health, and receivers are told of them.
         Notifications,
+        /// An increment of a backup stores only the changed blocks.
+        BlockIncrements,
+        /// A schedule of backups has a time of day, and a limit on its rate.
+        BackupTimes,
+        /// An import or a restore changes a volume in place.
+        Updates,
     }
 }
 

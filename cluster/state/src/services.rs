@@ -15,6 +15,7 @@ mod selections;
 mod snapshots;
 #[cfg(test)]
 mod tests;
+mod update;
 
 use std::collections::BTreeSet;
 
@@ -37,8 +38,9 @@ pub use crate::map::schedules::{
     BackupSchedule, BackupStatus, RepositoryStatus, Retention, Schedule, Selection, format_interval,
 };
 pub use crate::map::services::{
-    Base, Filling, Hold, Lease, Reservations, Revert, SnapshotState, Trashed, WrappedKey,
+    Base, Filling, Hold, Lease, Reservations, Revert, SnapshotState, Trashed, Update, WrappedKey,
 };
+pub use crate::map::time_of_day::TimeOfDay;
 pub use crate::model::backups::BackupRules;
 pub use crate::model::clones::CHAIN_FLATTENED_ABOVE;
 pub use crate::model::purpose::Purpose;
@@ -156,8 +158,14 @@ impl ClusterState {
         self.check_ready_for(id, Operation::Use)
     }
 
-    /// Checks that a volume allows `operation`, and is not being reverted.
+    /// Checks that a volume allows `operation`, and that its contents are whole.
     fn check_ready_for(&self, id: VolumeId, operation: Operation) -> Result<&Volume, Refusal> {
+        let volume = self.check_not_reverting(id, operation)?;
+        volume.check_not_updating().map(|()| volume)
+    }
+
+    /// Checks that a volume allows `operation`, and is not being reverted.
+    fn check_not_reverting(&self, id: VolumeId, operation: Operation) -> Result<&Volume, Refusal> {
         let volume = self.volume_for(id, operation)?;
         let name = &volume.name;
         if volume.services.pending_revert().is_some() {
@@ -226,7 +234,7 @@ pub fn services_are_consistent(state: &ClusterState) -> Vec<Violation> {
             state.map.has(OldFeature::DataServices) || services.is_unused(),
             "has data services below level 5",
         );
-        let is_closed = !services.kind().allows(Operation::Use) || services.pending_revert().is_some();
+        let is_closed = !services.kind().allows(Operation::Use) || services.is_in_flux();
         check(
             !is_closed || volume.allowed_hosts.is_empty(),
             "has hosts that it may not have",

@@ -1,4 +1,4 @@
-//! Making a backup: only the chunks that differ from its parent are read, and an interrupted one goes on where it was.
+//! Making a backup: only what differs from its parent is read, and an interrupted one goes on where it was.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -21,8 +21,13 @@ pub trait Source {
     /// Returns a page of the byte ranges from `offset` on that differ from the snapshot `since`, or without one of those
     /// that may have data. With it comes the offset of the next page, if there is one.
     async fn changes(&self, since: Option<[u8; 16]>, offset: u64) -> Result<(Vec<Range<u64>>, Option<u64>)>;
-    /// Reads [`CHUNK_BYTES`](crate::CHUNK_BYTES).
-    async fn read(&self, offset: u64) -> Result<Vec<u8>>;
+    /// Whether increments may store single blocks, which raises the repository to format 2.
+    fn may_patch(&self) -> bool;
+    /// Returns the contents of `ranges` one after the other. They add up to at most [`CHUNK_BYTES`](crate::CHUNK_BYTES),
+    /// and without [`Self::may_patch`] they are one chunk.
+    async fn read(&self, ranges: &[Range<u64>]) -> Result<Vec<u8>>;
+    /// Waits until so many bytes may be written to the repository.
+    async fn pace(&self, _bytes: u64) {}
     /// Learns that all before `offset` is stored.
     fn progress(&self, offset: u64);
     /// Returns where it comes from.

@@ -6,7 +6,7 @@ use futures_util::{Stream, StreamExt as _, stream};
 use object_store::path::Path;
 
 use crate::codec::Id;
-use crate::manifest::Page;
+use crate::page::Page;
 use crate::{Entry, Error, Repository, Result};
 
 const DAMAGED: &str = "damaged";
@@ -19,7 +19,9 @@ impl Repository {
     pub(crate) async fn marked(&self) -> Result<HashSet<Id>> {
         let ids = self
             .store
-            .files(&DAMAGED.into(), |file| Id::parse(&file.name))
+            .files(&DAMAGED.into(), |file| {
+                Id::parse(&file.name).filter(|_| !file.is_withdrawn())
+            })
             .await?;
         Ok(ids.into_iter().collect())
     }
@@ -64,7 +66,7 @@ impl Repository {
         Ok(())
     }
 
-    /// Flags the entries with a damaged page, or with a chunk that `is_damaged`. Returns those objects.
+    /// Flags the entries with a damaged page, or with another object that `is_damaged`. Returns those objects.
     pub(crate) async fn find_damage(
         &self,
         entries: &mut [Entry],
@@ -74,9 +76,9 @@ impl Repository {
         let mut pages = self.pages_of(entries.iter());
         while let Some((id, page)) = pages.next().await.transpose()? {
             let damaged = page.map_or(vec![id], |page| {
-                page.iter()
-                    .copied()
-                    .filter(|id| *id != Id::ZEROES && is_damaged(id))
+                page.objects()
+                    .map(|object| object.id)
+                    .filter(&is_damaged)
                     .collect()
             });
             by_page.extend((!damaged.is_empty()).then_some((id, damaged)));

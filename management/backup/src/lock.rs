@@ -121,7 +121,7 @@ async fn keep(
         }
     }
     // If the deletion fails, the lock expires.
-    let _ = tokio::time::timeout(RENEWAL / 3, store.delete(vec![path])).await;
+    let _ = tokio::time::timeout(RENEWAL / 3, store.withdraw(&path)).await;
 }
 
 impl Repository {
@@ -188,21 +188,20 @@ impl Repository {
             .map(|lock| lock.modified);
         let now = now.ok_or_else(|| Error::Refused("the repository does not list a file that was just written; use a store with consistent listings".into()))?;
         let machine = machine();
+        let mut may_delete = true;
         for other in locks.iter().filter(|other| other.name != own) {
             let age = now.duration_since(other.modified).unwrap_or_default();
             let is_prune = other.name.ends_with(".prune");
             let local = machine
                 .as_ref()
                 .and_then(|machine| other.name.split('#').next()?.strip_prefix(machine));
-            if age >= EXPIRY || local.and_then(claim).is_some() {
-                if is_prune && matches!(self.store, Store::S3(_)) && age < EXPIRY {
+            if age >= EXPIRY || other.is_withdrawn() || local.and_then(claim).is_some() {
+                if is_prune && matches!(self.store, Store::S3(_)) && age < EXPIRY && !other.is_withdrawn() {
                     tokio::time::sleep(LAST_REQUEST).await;
                 }
-                // Ignore a failure: the store's credentials may not allow deleting.
-                let _ = self
-                    .store
-                    .delete(Vec::from_iter(listed(&LOCKS.into(), &other.name)))
-                    .await;
+                // The store's credentials may not allow deleting, and all former locks are then still there.
+                let path = Vec::from_iter(listed(&LOCKS.into(), &other.name));
+                may_delete = may_delete && self.store.delete(path).await.is_ok();
             } else if !other.is_temporary() && (holder == Holder::Prune || is_prune) {
                 return Err(Error::Refused(
                     message!(

@@ -14,12 +14,7 @@ use weft_state::settings::{StoredOptions, VolumeOptions};
 
 use crate::CHUNK_BYTES;
 use crate::codec::Id;
-
-/// The number of chunks that one index page describes.
-pub(crate) const PAGE_CHUNKS: u64 = 1024;
-
-/// An index page: the IDs of its chunks.
-pub(crate) type Page = Vec<Id>;
+use crate::page::PAGE_BYTES;
 
 /// The largest size that a manifest may state: above the largest volume, and low enough that no offset overflows.
 const SIZE_BYTES_MAX: u64 = 1 << 50;
@@ -192,18 +187,11 @@ impl Manifest {
     pub fn parse(json: &[u8]) -> Option<Self> {
         let manifest: Self = serde_json::from_slice(json).ok()?;
         let size = manifest.description.size_bytes;
-        let is_inside = |page: &u64| *page < size.div_ceil(PAGE_CHUNKS * CHUNK_BYTES);
+        let is_inside = |page: &u64| *page < size.div_ceil(PAGE_BYTES);
         let is_valid = size <= SIZE_BYTES_MAX
             && size.is_multiple_of(CHUNK_BYTES)
             && manifest.pages.keys().all(is_inside);
         is_valid.then_some(manifest)
-    }
-
-    /// Returns the offset and the ID of each chunk in the page `number` that is not all zeroes.
-    pub(crate) fn chunks(&self, number: u64, page: Page) -> impl Iterator<Item = (u64, Id)> {
-        let offsets =
-            (number * PAGE_CHUNKS * CHUNK_BYTES..self.description.size_bytes).step_by(CHUNK_BYTES as usize);
-        offsets.zip(page).filter(|(_, id)| *id != Id::ZEROES)
     }
 }
 

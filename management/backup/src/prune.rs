@@ -268,7 +268,7 @@ impl Repository {
         while let Some((id, page)) = pages.next().await.transpose()? {
             visit(&id);
             match page {
-                Some(page) => page.iter().filter(|id| **id != Id::ZEROES).for_each(&mut visit),
+                Some(page) => page.objects().for_each(|object| visit(&object.id)),
                 None => refuse(&|entry| {
                     entry
                         .manifest

@@ -4,18 +4,22 @@ use std::sync::Arc;
 
 use object_store::path::Path;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, watch};
 use weft_encryption::{ClusterKey, VolumeKey};
 use weft_message::message;
 use weft_state::services::WrappedKey;
 
 use crate::codec::{Codec, Id};
 use crate::foreign::is_foreign;
-use crate::manifest::{PAGE_CHUNKS, Page};
+use crate::page::{ENCODED_BYTES_MAX, Object, Page};
 use crate::store::{Store, blocking};
-use crate::{BackupName, CHUNK_BYTES, Error, Location, Manifest, Result};
+use crate::{BackupName, Error, Location, Manifest, Result};
 
-const FORMAT: u32 = 1;
+/// A repository has this format until it gets its first pack.
+const FORMAT_OF_CHUNKS: u32 = 1;
+/// Release 0.3.0 refuses this format. Its prune would delete the packs.
+const FORMAT_OF_PACKS: u32 = 2;
+
 pub(crate) const HEAD: &str = "weft-repository.json";
 const HEAD_BYTES_MAX: usize = 4096;
 pub(crate) const OBJECTS: &str = "objects";
@@ -26,7 +30,7 @@ pub(crate) const PARTIAL: &str = "partial";
 const MANIFEST_BYTES_MAX: usize = 32 << 20;
 
 /// The one object that is never encrypted.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 struct Head {
     format: u32,
     #[serde(with = "hex")]
@@ -34,11 +38,19 @@ struct Head {
     key: Option<WrappedKey>,
 }
 
+impl Head {
+    fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("it has only strings as keys")
+    }
+}
+
 /// An open repository.
 pub struct Repository {
     pub(crate) store: Store,
     codec: Arc<Codec>,
     head: Head,
+    /// Set once the stored head is known to allow packs.
+    allows_packs: OnceCell<()>,
     is_new: bool,
     pub(crate) forgets_missing: bool,
     /// Has a receiver for each lock of this process that is not deleted yet.
@@ -84,13 +96,10 @@ impl Repository {
             let probe = format!("{HEAD}.probe-{}", hex::encode(id));
             store.check_conditional_writes(location, probe.into()).await?;
             let key = keys.first().map(|key| key.wrap(&VolumeKey::generate(), id));
-            let head = serde_json::to_vec(&Head {
-                format: FORMAT,
-                id,
-                key,
-            })
-            .expect("it has only strings as keys");
-            store.write_new(&HEAD.into(), head).await?;
+            let format = FORMAT_OF_CHUNKS;
+            store
+                .write_new(&HEAD.into(), Head { format, id, key }.encode())
+                .await?;
         }
         let opened = Self::open_store(store, location, keys).await?;
         Ok(Self {
@@ -106,10 +115,11 @@ impl Repository {
             .await?
             .ok_or_else(|| location.has_no_repository())?;
         let json: serde_json::Value = serde_json::from_slice(&bytes).unwrap_or_default();
-        if let Some(format) = json["format"]
-            .as_u64()
-            .filter(|format| *format != u64::from(FORMAT))
-        {
+        if let Some(format) = json["format"].as_u64().filter(|format| {
+            ![FORMAT_OF_CHUNKS, FORMAT_OF_PACKS]
+                .map(u64::from)
+                .contains(format)
+        }) {
             return Err(Error::Refused(message!(
                 "{location} has format {format}; use a newer release of Weft"
             )));
@@ -141,6 +151,7 @@ impl Repository {
             store,
             codec,
             head,
+            allows_packs: OnceCell::new(),
             is_new: false,
             forgets_missing: false,
             locks: watch::Sender::new(()),
@@ -193,35 +204,52 @@ impl Repository {
         }
     }
 
-    async fn get_object(&self, id: Id, bytes: usize) -> Result<Vec<u8>> {
+    /// Raises the repository's format, before its first pack is stored.
+    pub(crate) async fn allow_packs(&self) -> Result<()> {
+        let raise = async || {
+            if self.head.format == FORMAT_OF_PACKS {
+                return Ok(());
+            }
+            self.check_present().await?;
+            let head = Head {
+                format: FORMAT_OF_PACKS,
+                ..self.head.clone()
+            };
+            self.store.write(&HEAD.into(), head.encode()).await
+        };
+        self.allows_packs.get_or_try_init(raise).await.copied()
+    }
+
+    /// Reads an object of at most `bytes_max`, which is damaged unless `parse` accepts it.
+    async fn get<T: Send + 'static>(
+        &self,
+        id: Id,
+        bytes_max: usize,
+        parse: impl FnOnce(Vec<u8>) -> Option<T> + Send + 'static,
+    ) -> Result<T> {
         let path = object_path(id);
-        let stored = self.store.read(&path, 2 * bytes).await;
+        let stored = self.store.read(&path, 2 * bytes_max).await;
         let stored = stored.and_then(|stored| stored.ok_or_else(|| Error::damaged(&path, "is missing")));
         if matches!(stored, Err(Error::Damaged { .. })) {
             self.check_present().await?;
         }
         let stored = stored?;
-        let plain = self
-            .with_codec(move |codec| codec.decode(id, stored, bytes))
-            .await;
-        plain
-            .filter(|plain| plain.len() == bytes)
+        self.with_codec(move |codec| codec.decode(id, stored, bytes_max).and_then(parse))
+            .await
             .ok_or_else(|| Error::damaged(&path, "does not match its checksum"))
     }
 
-    pub(crate) async fn get_chunk(&self, id: Id) -> Result<Vec<u8>> {
-        self.get_object(id, CHUNK_BYTES as usize).await
+    pub(crate) async fn get_object(&self, Object { id, bytes }: Object) -> Result<Vec<u8>> {
+        self.get(id, bytes, move |plain| (plain.len() == bytes).then_some(plain))
+            .await
     }
 
     /// Reads an index page. `None` stands for one of zeroes.
     pub(crate) async fn get_page(&self, id: Option<Id>) -> Result<Page> {
-        let Some(id) = id else {
-            return Ok(vec![Id::ZEROES; PAGE_CHUNKS as usize]);
-        };
-        let bytes = self
-            .get_object(id, PAGE_CHUNKS as usize * size_of::<Id>())
-            .await?;
-        Ok(bytes.as_chunks().0.iter().copied().map(Id).collect())
+        match id {
+            Some(id) => self.get(id, ENCODED_BYTES_MAX, |plain| Page::parse(&plain)).await,
+            None => Ok(Page::default()),
+        }
     }
 
     pub(crate) fn encode_manifest(&self, manifest: &Manifest) -> Vec<u8> {

@@ -27,6 +27,11 @@ pub(crate) struct File {
 }
 
 impl File {
+    /// Whether [`Store::withdraw`] has left it.
+    pub(crate) fn is_withdrawn(&self) -> bool {
+        self.bytes > 0
+    }
+
     /// Whether a write is in flight in it, or was killed. Every release calls those `NAME#NUMBER`.
     pub(crate) fn is_temporary(&self) -> bool {
         self.name
@@ -147,6 +152,14 @@ impl Store {
         }
     }
 
+    /// Deletes an empty file whose existence means something, such as a lock. Credentials that cannot delete fill it instead.
+    pub(crate) async fn withdraw(&self, path: &Path) -> Result<()> {
+        match self.delete(vec![path.clone()]).await {
+            Err(Error::Store(_)) => self.write(path, vec![1]).await,
+            deleted => deleted,
+        }
+    }
+
     /// Lists the files directly in `folder`, as `keep` converts and chooses them.
     pub(crate) async fn files<T: Send + 'static>(
         &self,
@@ -183,7 +196,8 @@ impl Store {
         self.write_new(&probe, vec![1]).await?;
         self.write_new(&probe, vec![2]).await?;
         let kept = self.read(&probe, 1).await?;
-        self.delete(vec![probe]).await?;
+        // The credentials may not allow deleting, and a probe that stays does no harm.
+        let _ = self.delete(vec![probe]).await;
         if kept != Some(vec![1]) {
             return Err(Error::Refused(message!(
                 "the server of {location} ignores conditional writes (If-None-Match), so two commands could overwrite each \

@@ -1,6 +1,6 @@
 //! Checks that a backup is good before an older one is deleted in its favour.
 //!
-//! Only the chunks in which the two differ are read. Damage in a shared chunk affects the older backup too.
+//! Only the objects in which the two differ are read. Damage in a shared object affects the older backup too.
 
 use std::collections::HashSet;
 
@@ -8,11 +8,12 @@ use futures_util::future::{try_join, try_join_all};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::codec::Id;
+use crate::page::Object;
 use crate::{Entry, Error, Manifest, Repository, Result};
 
 impl Repository {
-    /// Returns the damaged chunks that the next backup after each of `chosen` has in place of that one's. `read` has the
-    /// fingerprints of the chunks that have been read.
+    /// Returns the damaged objects that the next backup after each of `chosen` has in place of that one's. `read` has the
+    /// fingerprints of the objects that have been read.
     pub(crate) async fn damage_in_successors(
         &self,
         entries: &[Entry],
@@ -59,14 +60,14 @@ impl Repository {
                     self.get_page(Some(**id)),
                 )
             });
-            let pairs = try_join_all(pages)
-                .await?
-                .into_iter()
-                .flat_map(|(old, new)| old.into_iter().zip(new));
-            let unread =
-                pairs.filter(|(old, new)| new != old && *new != Id::ZEROES && read.insert(new.fingerprint()));
-            let check = async |(_, id)| match self.get_chunk(id).await {
-                Err(Error::Damaged { .. }) => Ok(vec![id]),
+            let mut unread = Vec::new();
+            for (old, new) in try_join_all(pages).await? {
+                let old = HashSet::<Object>::from_iter(old.objects());
+                let added = new.objects().filter(|object| !old.contains(object));
+                unread.extend(added.filter(|object| read.insert(object.id.fingerprint())));
+            }
+            let check = async |object: Object| match self.get_object(object).await {
+                Err(Error::Damaged { .. }) => Ok(vec![object.id]),
                 result => result.map(|_| Vec::new()),
             };
             damaged.extend(

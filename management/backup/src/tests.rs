@@ -1,5 +1,6 @@
 //! Backups of a volume in memory, to a directory.
 
+mod increments;
 mod manifests;
 mod upkeep;
 
@@ -33,6 +34,7 @@ struct Volume {
     fails_at: Cell<Option<u64>>,
     transfers: Cell<u64>,
     restored: RefCell<Image>,
+    done_bytes: Cell<u64>,
 }
 
 impl Volume {
@@ -46,37 +48,36 @@ impl Volume {
     }
 
     async fn back_up(&self, repository: &Repository, full: bool) -> Result<Manifest> {
-        let number = self.snapshots.len() - 1;
-        let description = Description {
-            name: BackupName {
-                volume: "v".into(),
-                name: format!("s{number}"),
-            },
-            volume_uuid: [1; 16],
-            snapshot_uuid: [number as u8; 16],
-            created_at: 1,
-            snapshot_number: number as u64,
-            size_bytes: CHUNKS * CHUNK_BYTES,
-            block_bytes: 4096,
-            geometry: Geometry { k: 2, m: 1 },
-            pool: None,
-            encrypted: false,
-            compression: Default::default(),
-            filters: Default::default(),
-            labels: Default::default(),
-            extra: Default::default(),
-        };
-        repository.create(description, self, full).await
+        repository
+            .create(description(self.snapshots.len() - 1), self, full)
+            .await
     }
 
     async fn restore(&self, repository: &Repository, manifest: &Manifest) -> Result<Image> {
-        let written_to = self
-            .restored
-            .borrow()
-            .last_key_value()
-            .map_or(0, |(last, _)| (last + 1) * CHUNK_BYTES);
-        repository.restore(manifest, self, written_to).await?;
+        repository.write_chunks(manifest, self, 0).await?;
         Ok(self.restored.take())
+    }
+}
+
+fn description(number: usize) -> Description {
+    Description {
+        name: BackupName {
+            volume: "v".into(),
+            name: format!("s{number}"),
+        },
+        volume_uuid: [1; 16],
+        snapshot_uuid: [number as u8; 16],
+        created_at: 1,
+        snapshot_number: number as u64,
+        size_bytes: CHUNKS * CHUNK_BYTES,
+        block_bytes: 4096,
+        geometry: Geometry { k: 2, m: 1 },
+        pool: None,
+        encrypted: false,
+        compression: Default::default(),
+        filters: Default::default(),
+        labels: Default::default(),
+        extra: Default::default(),
     }
 }
 
@@ -100,7 +101,12 @@ impl Source for Volume {
         Ok((ranges, next))
     }
 
-    async fn read(&self, offset: u64) -> Result<Vec<u8>> {
+    fn may_patch(&self) -> bool {
+        false
+    }
+
+    async fn read(&self, ranges: &[Range<u64>]) -> Result<Vec<u8>> {
+        let offset = ranges[0].start;
         Ok(data(
             *self
                 .snapshots
@@ -120,6 +126,10 @@ impl Sink for Volume {
         assert!(bytes == data(number));
         self.restored.borrow_mut().insert(self.transfer(offset)?, number);
         Ok(())
+    }
+
+    fn progress(&self, offset: u64) {
+        self.done_bytes.set(offset);
     }
 }
 
@@ -191,11 +201,13 @@ async fn an_interrupted_backup_and_an_interrupted_restore_go_on_where_they_were(
 
     volume.fails_at.set(Some(1027));
     assert!(volume.restore(&repository, &manifest).await.is_err());
-    // It was in flight beside later ones, on the page before.
-    volume.restored.borrow_mut().remove(&1023);
     volume.fails_at.set(None);
     volume.transfers.set(0);
-    assert_eq!(volume.restore(&repository, &manifest).await.unwrap(), image);
+    repository
+        .restore_from(&manifest, &volume, volume.done_bytes.get())
+        .await
+        .unwrap();
+    assert_eq!(volume.restored.take(), image);
     assert!(volume.transfers.get() < 40);
 }
 

@@ -1,11 +1,12 @@
-//! Storing the chunks and pages of one backup. Reads, chunks and pages are all in flight at once.
+//! Storing the objects of one backup. Reads, chunks, packs and pages are all in flight at once.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashSet};
+use std::ops::Range;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use futures_util::future::{ready, try_join};
+use futures_util::future::{ready, try_join_all};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use rand::seq::IteratorRandom as _;
 use tokio::sync::Semaphore;
@@ -13,12 +14,16 @@ use tokio::sync::Semaphore;
 use crate::codec::Id;
 use crate::damage::mark_path;
 use crate::lock::Lock;
-use crate::manifest::{PAGE_CHUNKS, Page};
+use crate::pack::{self, BLOCK_BYTES};
+use crate::page::{PAGE_BYTES, Page, blocks_of};
+use crate::plan::{self, Step};
 use crate::repository::{PARTIAL, object_path};
 use crate::{CHUNK_BYTES, DEPTH, Error, Manifest, Repository, Result, Source};
 
-/// Chunks after which the index page is stored, so that the progress can be.
-const BATCH_CHUNKS: usize = 64;
+const BLOCK: u64 = BLOCK_BYTES as u64;
+
+/// Steps after which the index page is stored, so that the progress can be.
+const BATCH_STEPS: usize = 64;
 
 /// Enough to notice that a lifecycle rule or a partial copy has removed many objects.
 const SAMPLE_CHUNKS: usize = 128;
@@ -38,44 +43,69 @@ pub(crate) struct Upload<'a, S> {
     save_at: Cell<Instant>,
 }
 
-/// A chunk that has been stored.
-struct Stored {
-    chunk: u64,
-    id: Id,
-    added_bytes: u64,
-    /// Its page as it was before, if it is the first chunk there.
-    former_page: Option<Page>,
-    ends_batch: bool,
+/// The changed blocks of index pages, by the pages' numbers.
+type Changes = BTreeMap<u64, Vec<Range<usize>>>;
+
+/// The work on one index page.
+struct Plan {
+    number: u64,
+    /// With the steps that have been stored.
+    page: RefCell<Page>,
+    steps: Vec<Step>,
 }
 
-/// Consecutive stored chunks of one page, and that page with them.
-#[derive(Clone, Default)]
+/// A step whose object has been stored.
+struct Stored<'p> {
+    plan: &'p Plan,
+    index: usize,
+    id: Id,
+    read_bytes: u64,
+    added_bytes: u64,
+}
+
+/// Consecutive stored steps of one page, and the encoding of that page with them.
+#[derive(Default)]
 struct Batch {
-    page: Page,
-    last_chunk: u64,
-    chunks: u64,
+    number: u64,
+    page: Vec<u8>,
+    done_bytes: u64,
+    read_bytes: u64,
     added_bytes: u64,
 }
 
 impl Batch {
     /// Returns the batch if `stored` completes it.
-    fn add(&mut self, stored: Stored) -> Option<Self> {
-        if let Some(page) = stored.former_page {
-            self.page = page;
+    fn add(&mut self, stored: &Stored<'_>) -> Option<Self> {
+        let Plan { number, page, steps } = stored.plan;
+        let mut page = page.borrow_mut();
+        match &steps[stored.index] {
+            Step::Chunk(chunk) => page.set_chunk(*chunk, stored.id),
+            Step::Pack(blocks) => page.add_pack(stored.id, blocks),
         }
-        self.page[(stored.chunk % PAGE_CHUNKS) as usize] = stored.id;
-        self.last_chunk = stored.chunk;
-        self.chunks += 1;
+        self.read_bytes += stored.read_bytes;
         self.added_bytes += stored.added_bytes;
-        stored.ends_batch.then(|| {
-            std::mem::replace(
-                self,
-                Self {
-                    page: self.page.clone(),
-                    ..Self::default()
-                },
-            )
+        let next = steps.get(stored.index + 1);
+        let done = next.map_or(PAGE_BYTES, |next| next.first_chunk() as u64 * CHUNK_BYTES);
+        (next.is_none() || (stored.index + 1).is_multiple_of(BATCH_STEPS)).then(|| Self {
+            number: *number,
+            page: page.encode(),
+            done_bytes: number * PAGE_BYTES + done,
+            ..std::mem::take(self)
         })
+    }
+}
+
+/// Adds a range of bytes.
+fn add_change(changes: &mut Changes, Range { mut start, end }: Range<u64>) {
+    while start < end {
+        let number = start / PAGE_BYTES;
+        let base = number * PAGE_BYTES;
+        let blocks = (start - base) / BLOCK..(end - base).min(PAGE_BYTES).div_ceil(BLOCK);
+        changes
+            .entry(number)
+            .or_default()
+            .push(blocks.start as usize..blocks.end as usize);
+        start = base + PAGE_BYTES;
     }
 }
 
@@ -97,26 +127,31 @@ impl<'a, S: Source> Upload<'a, S> {
         })
     }
 
-    /// Completes `manifest`, and stores its damaged chunks again.
+    /// Completes `manifest`, and stores its damaged data again.
     ///
     /// # Errors
-    /// `Damaged` if a page of `manifest` is, or an inherited chunk is missing.
+    /// `Damaged` if a page of `manifest` is, or an inherited object is missing.
     pub(crate) async fn complete(&self, manifest: &mut Manifest) -> Result<()> {
         let size = manifest.description.size_bytes;
         let mut next = Some(manifest.done_bytes);
         if manifest.done_bytes < size {
             self.repository.put_manifest(PARTIAL, manifest).await?;
         }
+        let start = manifest.done_bytes;
+        let mut changes = Changes::new();
         while let Some(offset) = next.filter(|offset| *offset < size) {
             let ranges;
             (ranges, next) = self.source.changes(manifest.since, offset).await?;
-            let touched = ranges
-                .iter()
-                .flat_map(|range| range.start / CHUNK_BYTES..range.end.min(size).div_ceil(CHUNK_BYTES));
-            let mut chunks =
-                Vec::from_iter(touched.filter(|chunk| chunk * CHUNK_BYTES >= manifest.done_bytes));
-            chunks.dedup();
-            self.store_chunks(manifest, &chunks).await?;
+            for range in ranges {
+                add_change(&mut changes, range.start.max(start)..range.end.min(size));
+            }
+            // A page is planned when all its changes are known.
+            let open = next
+                .filter(|next| *next < size)
+                .map_or(u64::MAX, |next| next / PAGE_BYTES);
+            let later = changes.split_off(&open);
+            self.store_changes(manifest, std::mem::replace(&mut changes, later))
+                .await?;
         }
         manifest.done_bytes = size;
         self.repair(manifest).await?;
@@ -132,12 +167,12 @@ impl<'a, S: Source> Upload<'a, S> {
             return Ok(());
         };
         let repository = self.repository;
-        let chunks = repository
+        let page = repository
             .remembering(*page, repository.get_page(Some(*page)))
             .await?;
-        let sample = chunks
-            .into_iter()
-            .filter(|id| *id != Id::ZEROES)
+        let sample = page
+            .objects()
+            .map(|object| object.id)
             .choose_multiple(&mut rand::rng(), SAMPLE_CHUNKS);
         let find = async |id| match repository.store.length(&object_path(id)).await? {
             None | Some(0) => Err(Error::damaged(&object_path(id), "is missing")),
@@ -167,84 +202,101 @@ impl<'a, S: Source> Upload<'a, S> {
         if !self.overwrites && !is_marked && store.length(&object_path(id)).await? == Some(bytes) {
             return Ok((id, 0));
         }
+        self.source.pace(bytes).await;
         store.write(&object_path(id), stored).await?;
         if self.marked.borrow_mut().remove(&id) {
-            let _ = store.delete(vec![mark_path(id)]).await;
+            let _ = store.withdraw(&mark_path(id)).await;
         }
         Ok((id, bytes))
     }
 
-    async fn put_chunk(&self, offset: u64) -> Result<(Id, u64)> {
-        let slot = self.reads.acquire().await;
-        let data = self.source.read(offset).await?;
-        drop(slot);
-        self.put(data).await
-    }
-
-    /// Stores `chunks[index]`. `former` is the ID of its page.
-    async fn store_chunk(&self, chunks: &[u64], index: usize, former: Option<Id>) -> Result<Stored> {
-        let chunk = chunks[index];
-        let shares_page = |other: usize| {
-            chunks
-                .get(other)
-                .is_some_and(|other| other / PAGE_CHUNKS == chunk / PAGE_CHUNKS)
+    async fn store_step<'p>(&self, plan: &'p Plan, index: usize) -> Result<Stored<'p>> {
+        let bytes_of = |blocks: Range<usize>| {
+            let base = plan.number * PAGE_BYTES;
+            base + blocks.start as u64 * BLOCK..base + blocks.end as u64 * BLOCK
         };
-        let read_page = async {
-            if index > 0 && shares_page(index - 1) {
-                return Ok(None);
+        let ranges = match &plan.steps[index] {
+            Step::Chunk(chunk) => vec![bytes_of(blocks_of(*chunk))],
+            Step::Pack(blocks) => {
+                let runs = blocks.chunk_by(|one, next| one + 1 == *next);
+                runs.map(|run| bytes_of(run[0]..run[0] + run.len())).collect()
             }
-            self.repository
-                .remembering(former.unwrap_or(Id::ZEROES), self.repository.get_page(former))
-                .await
-                .map(Some)
         };
-        let ((id, added_bytes), former_page) =
-            try_join(self.put_chunk(chunk * CHUNK_BYTES), read_page).await?;
-        let ends_batch = (index + 1).is_multiple_of(BATCH_CHUNKS) || !shares_page(index + 1);
+        let slot = self.reads.acquire().await;
+        let mut data = self.source.read(&ranges).await?;
+        drop(slot);
+        let read_bytes = data.len() as u64;
+        if let Step::Pack(blocks) = &plan.steps[index] {
+            self.repository.allow_packs().await?;
+            data = pack::encode(blocks, data);
+        }
+        let (id, added_bytes) = self.put(data).await?;
         Ok(Stored {
-            chunk,
+            plan,
+            index,
             id,
+            read_bytes,
             added_bytes,
-            former_page,
-            ends_batch,
         })
     }
 
-    async fn store_chunks(&self, manifest: &mut Manifest, chunks: &[u64]) -> Result<()> {
-        let Some((first, last)) = chunks.first().zip(chunks.last()) else {
-            return Ok(());
-        };
-        let former = manifest.pages.range(first / PAGE_CHUNKS..=last / PAGE_CHUNKS);
-        let former: BTreeMap<u64, Id> = former.map(|(number, id)| (*number, *id)).collect();
+    /// Stores the changes of whole pages, and replaces the objects of those pages that are known to be damaged.
+    async fn store_changes(&self, manifest: &mut Manifest, changes: Changes) -> Result<()> {
+        let repository = self.repository;
+        let may_patch = manifest.since.is_some() && self.source.may_patch();
+        for group in Vec::from_iter(changes).chunks(repository.store.depth()) {
+            let plan = async |(number, changed): &(u64, Vec<Range<usize>>)| {
+                let id = manifest.pages.get(number).copied();
+                let page = repository
+                    .remembering(id.unwrap_or(Id::ZEROES), repository.get_page(id))
+                    .await?;
+                Ok::<_, Error>(Plan {
+                    number: *number,
+                    steps: plan::steps(&page, changed, &self.marked.borrow(), may_patch),
+                    page: RefCell::new(page),
+                })
+            };
+            let plans = try_join_all(group.iter().map(plan)).await?;
+            self.carry_out(manifest, &plans).await?;
+        }
+        Ok(())
+    }
+
+    async fn carry_out(&self, manifest: &mut Manifest, plans: &[Plan]) -> Result<()> {
+        let steps = plans
+            .iter()
+            .flat_map(|plan| (0..plan.steps.len()).map(move |index| (plan, index)));
         let mut open = Batch::default();
         let mut has_failed = false;
-        let batches = stream::iter(0..chunks.len())
-            .map(|index| self.store_chunk(chunks, index, former.get(&(chunks[index] / PAGE_CHUNKS)).copied()))
+        let batches = stream::iter(steps)
+            .map(|(plan, index)| self.store_step(plan, index))
             .buffered(self.repository.store.depth())
             .filter_map(|stored| {
                 has_failed |= stored.is_err();
                 ready(
                     stored
-                        .map(|stored| if has_failed { None } else { open.add(stored) })
+                        .map(|stored| if has_failed { None } else { open.add(&stored) })
                         .transpose(),
                 )
             });
         let put_page = async |batch: Result<Batch>| {
-            let batch = batch?;
-            let (id, _) = self.put(batch.page.iter().flat_map(|id| id.0).collect()).await?;
+            let mut batch = batch?;
+            let (id, _) = self.put(std::mem::take(&mut batch.page)).await?;
             Ok::<_, Error>((batch, id))
         };
         // Without a limit, so that the chunks are always polled: they hold slots of the store, which a page may wait for.
         // Those slots keep the pages few.
         let mut pages = pin!(batches.map(put_page).buffered(usize::MAX));
         while let Some((batch, id)) = pages.try_next().await? {
-            let number = batch.last_chunk / PAGE_CHUNKS;
             match id {
-                Id::ZEROES => manifest.pages.remove(&number),
-                id => manifest.pages.insert(number, id),
+                Id::ZEROES => manifest.pages.remove(&batch.number),
+                id => manifest.pages.insert(batch.number, id),
             };
-            manifest.done_bytes = (batch.last_chunk + 1) * CHUNK_BYTES;
-            manifest.read_bytes += batch.chunks * CHUNK_BYTES;
+            manifest.done_bytes = batch
+                .done_bytes
+                .min(manifest.description.size_bytes)
+                .max(manifest.done_bytes);
+            manifest.read_bytes += batch.read_bytes;
             manifest.added_bytes += batch.added_bytes;
             self.source.progress(manifest.done_bytes);
             self.save_if_due(manifest).await?;
@@ -263,24 +315,13 @@ impl<'a, S: Source> Upload<'a, S> {
         Ok(())
     }
 
-    /// Reads the chunks that the backup has inherited in a damaged state.
+    /// Reads the data that the backup has inherited in a damaged state.
     async fn repair(&self, manifest: &mut Manifest) -> Result<()> {
         if self.marked.borrow().is_empty() {
             return Ok(());
         }
-        let chunks = self.repository.chunks_from(manifest, 0);
-        let damaged = chunks.try_filter(|(_, id)| ready(self.marked.borrow().contains(id)));
-        let store_again = async |(offset, id): (u64, Id)| match self.put_chunk(offset).await? {
-            (stored, added_bytes) if stored == id => Ok(added_bytes),
-            _ => Err(Error::damaged(&object_path(id), "differs from the snapshot")),
-        };
-        let added: Vec<u64> = damaged
-            .map_ok(store_again)
-            .try_buffer_unordered(self.repository.store.depth())
-            .try_collect()
-            .await?;
-        manifest.read_bytes += added.len() as u64 * CHUNK_BYTES;
-        manifest.added_bytes += added.iter().sum::<u64>();
-        Ok(())
+        let pages = manifest.pages.keys().map(|number| (*number, Vec::new()));
+        let pages = Changes::from_iter(pages);
+        self.store_changes(manifest, pages).await
     }
 }

@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use crate::codec::Id;
 use crate::damage::mark_path;
+use crate::page::{Object, Page};
 use crate::repository::HEAD;
 use crate::{BackupName, CHUNK_BYTES, Entry, Error, Repository, Result};
 
@@ -83,14 +84,11 @@ impl Repository {
                 .as_ref()
                 .ok_or_else(|| Error::damaged(&entry.path(), "does not match its checksum"));
             if let Some(manifest) = found.note(manifest)? {
-                for (number, id) in &manifest.pages {
+                for id in manifest.pages.values() {
                     let page = pass
                         .record(&mut found, *id, self.get_page(Some(*id)).await)
                         .await?;
-                    let chunks = manifest
-                        .chunks(*number, page.unwrap_or_default())
-                        .map(|(_, id)| id);
-                    pass.read_chunks(&mut found, chunks.collect(), &mut progress)
+                    pass.read_objects(&mut found, &page.unwrap_or_default(), &mut progress)
                         .await?;
                 }
             }
@@ -111,22 +109,25 @@ impl Repository {
 struct Pass<'a> {
     repository: &'a Repository,
     marked: HashSet<Id>,
-    /// The fingerprints of the chunks that were read.
+    /// The fingerprints of the objects that were read.
     intact: HashSet<u64>,
 }
 
 impl Pass<'_> {
-    async fn read_chunks(
+    async fn read_objects(
         &mut self,
         found: &mut Verified,
-        mut chunks: Vec<Id>,
+        page: &Page,
         progress: &mut impl FnMut(u64),
     ) -> Result<()> {
-        found.data_bytes += chunks.len() as u64 * CHUNK_BYTES;
-        chunks.retain(|id| !self.intact.contains(&id.fingerprint()));
+        found.data_bytes += page.used_chunks().count() as u64 * CHUNK_BYTES;
+        let unread = page
+            .objects()
+            .filter(|object| !self.intact.contains(&object.id.fingerprint()));
+        let unread = Vec::from_iter(unread);
         let repository = self.repository;
-        let read = async |id| (id, repository.get_chunk(id).await.map(drop));
-        let mut reads = stream::iter(chunks).map(read).buffered(repository.store.depth());
+        let read = async |object: Object| (object.id, repository.get_object(object).await.map(drop));
+        let mut reads = stream::iter(unread).map(read).buffered(repository.store.depth());
         while let Some((id, read)) = reads.next().await {
             if self.record(found, id, read).await?.is_some() {
                 self.intact.insert(id.fingerprint());
@@ -140,7 +141,7 @@ impl Pass<'_> {
     async fn record<T>(&mut self, found: &mut Verified, id: Id, read: Result<T>) -> Result<Option<T>> {
         let read = found.note(read)?;
         if read.is_some() && self.marked.remove(&id) {
-            let _ = self.repository.store.delete(vec![mark_path(id)]).await;
+            let _ = self.repository.store.withdraw(&mark_path(id)).await;
         } else if read.is_none() && !found.is_unrecorded && self.marked.insert(id) {
             found.is_unrecorded = self.repository.mark(id).await.is_err();
         }

@@ -12,7 +12,7 @@ use weft_state::map::Volume;
 use weft_state::services::{
     BackupCommand, BackupOutcome, BackupSchedule, BackupScope, BackupStatus, LabelCommand,
 };
-use weft_state::{ClusterMap, Command, Scope};
+use weft_state::{ClusterMap, Command, Feature, Scope};
 
 use crate::pool::pool_named;
 use crate::volume::volume_named;
@@ -131,6 +131,10 @@ impl Client {
     ) -> Result<Vec<BackupScheduleInfo>> {
         let map = self.read_map(subject.scope().as_ref()).await?;
         let command = Coverage::of(&map, subject)?.command(repository, Some(schedule));
+        if schedule.at.is_some() || schedule.max_bytes_per_second > 0 {
+            // A leader of the previous release would drop these fields.
+            map.require(Feature::BackupTimes)?;
+        }
         if !map.repositories.contains_key(repository) {
             self.check_configured(&map, repository).await?;
         }

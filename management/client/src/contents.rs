@@ -156,6 +156,19 @@ impl Contents {
         Ok((ranges.collect(), reply.next_offset))
     }
 
+    /// Whether anything was written or trimmed since the snapshot `since`.
+    pub(crate) async fn differs_from(&self, since: &Self) -> Result<bool> {
+        let mut next = Some(0);
+        while let Some(offset) = next {
+            let ranges;
+            (ranges, next) = self.changes(Some(since), offset).await?;
+            if !ranges.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Whether any byte from `offset` on is not zero, inherited blocks included. Reads only ranges that may hold data,
     /// and stops at the first data found, so the cost does not depend on the volume's size.
     pub async fn has_data(&self, offset: u64) -> Result<bool> {

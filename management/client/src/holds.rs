@@ -41,6 +41,42 @@ impl Client {
         Ok(info)
     }
 
+    /// Takes the snapshots from which several volumes are backed up, at one point in time. It is for agents.
+    pub async fn cut_for_backups(&self, volumes: &[VolumeId], name: &str) -> Result<()> {
+        let reader = format!("backup-{:08x}", rand::random::<u32>());
+        let create = |new| {
+            let reader = reader.clone();
+            HoldCommand::Create {
+                new,
+                reader,
+                is_temporary: false,
+            }
+            .into()
+        };
+        let retire = |volume, snapshot| HoldCommand::Retire { volume, snapshot }.into();
+        let taken = self.take_snapshots(volumes, name, create, retire).await;
+        let close = |volume: &VolumeId| {
+            self.propose(
+                HoldCommand::Close {
+                    volume: *volume,
+                    reader: reader.clone(),
+                    expired: None,
+                }
+                .into(),
+            )
+        };
+        // A hold that stays expires.
+        futures_util::future::join_all(volumes.iter().map(close)).await;
+        taken.map(drop)
+    }
+
+    /// Tells the cluster to delete the snapshot of a backup as soon as nothing uses it. It is for agents.
+    pub async fn retire_snapshot(&self, volume: VolumeId, snapshot: SnapshotId) -> Result<()> {
+        self.propose(HoldCommand::Retire { volume, snapshot }.into())
+            .await
+            .map(drop)
+    }
+
     /// Removes a hold. If the hold belongs to a running export or backup, that export or backup fails.
     pub async fn release_snapshot(&self, volume: &str, snapshot: &str, hold: &str) -> Result<SnapshotInfo> {
         let map = self.map_of(&Scope::named(volume).and_clones()).await?;
@@ -188,15 +224,9 @@ impl SnapshotReader {
         let since = self.open(snapshot).await?;
         let volume = self.volume().await?;
         let now = Contents::new(&self.client, &volume, None);
-        let mut next = Some(0);
-        while let Some(offset) = next {
-            let ranges;
-            (ranges, next) = now.changes(Some(&since), offset).await?;
-            if !ranges.is_empty() {
-                return Ok(true);
-            }
-        }
-        Ok(now.size_bytes() != since.size_bytes() || volume.services.pending_revert().is_some())
+        Ok(now.differs_from(&since).await?
+            || now.size_bytes() != since.size_bytes()
+            || volume.services.is_in_flux())
     }
 
     /// Checks that every opened snapshot is still held. Call this before publishing the data that was read.
@@ -209,7 +239,7 @@ impl SnapshotReader {
 
     /// Tells the cluster to delete a snapshot as soon as nothing uses it.
     pub async fn retire(&self, snapshot: SnapshotId) -> Result<()> {
-        self.client.propose(self.retirement(snapshot)).await.map(drop)
+        self.client.retire_snapshot(self.holds.volume, snapshot).await
     }
 
     /// Reports a backup of `snapshot` that the volume has gone back behind. The volume is then in doubt.

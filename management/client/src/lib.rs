@@ -91,6 +91,7 @@ mod support;
 mod text;
 mod trash;
 mod unfinished;
+mod update;
 mod upgrade;
 pub mod validate;
 pub mod values;
@@ -165,6 +166,7 @@ pub use support::{AgentDump, SupportBundle};
 pub use text::{format_bytes, format_count, format_duration, format_names, unix_now};
 pub use trash::TrashedVolume;
 pub use unfinished::UnfinishedVolume;
+pub use update::{Former, VolumeUpdate};
 pub use upgrade::{FinishedUpgrade, NodeVersion, UpgradeStatus};
 pub use volume::{
     DeletedVolume, MovedVolume, RenamedVolume, Salvaged, SizedVolume, UnpinnedVolume, VolumeDetails,

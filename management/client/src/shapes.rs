@@ -134,6 +134,10 @@ shape! {
         retention: RetentionInfo = From::from,
         /// The interval at which the backups are read and verified, or 0 for never.
         verify_every_seconds: u64,
+        /// The time of day and the time zone from which intervals are counted, instead of midnight UTC.
+        at: Option<String> = optional,
+        /// The rate at which the backups together write to the repository, or 0 for no limit.
+        max_bytes_per_second: u64,
     }
 }
 

@@ -617,7 +617,7 @@ impl VolumeState {
             Phase::Serving { .. } if status.lacks_filter => Self::WaitingForFilter,
             Phase::Serving { .. } if status.lacks_base => Self::WaitingForBase,
             Phase::Serving { .. } if !owners.is_readable(volume, health) => Self::WaitingForDrives,
-            Phase::Serving { .. } if volume.kind() == Kind::Unfinished => Self::Unfinished,
+            Phase::Serving { .. } if volume.services.writer().is_some() => Self::Unfinished,
             Phase::Serving { .. } if volume.kind() == Kind::Replica => Self::Replica,
             Phase::Serving { .. } => Self::Serving,
             Phase::Deleting { .. } => Self::Deleting,

@@ -316,7 +316,7 @@ async fn execute(volume: Multipath, operation: Operation) {
     }
 }
 
-fn attributes(size: u64, blksize: u32) -> FileAttr {
+pub(crate) fn attributes(size: u64, blksize: u32) -> FileAttr {
     FileAttr {
         ino: INodeNo::ROOT,
         size,

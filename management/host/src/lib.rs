@@ -4,6 +4,8 @@
 //! device over a FUSE file that Weft's own initiator serves (`fuse`, [`export`]). Each step can be repeated, and finds what
 //! an interrupted one has left from the kernel's own tables. All of it blocks, and needs root.
 //!
+//! A [`view`] mounts a disk that cannot be written, such as a backup.
+//!
 //! A [`Repairer`] keeps the kernel's paths in step with the cluster.
 //!
 //! This crate never calls the cluster's control plane.
@@ -25,6 +27,7 @@ mod repair;
 pub mod superblock;
 mod tools;
 pub mod users;
+pub mod view;
 
 use std::fs;
 use std::io::Write as _;

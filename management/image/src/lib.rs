@@ -1,7 +1,8 @@
 //! Reads and writes disk images. Every call blocks.
 //!
 //! An image has up to two layers around its disk: a packing (gzip, xz or zstd) and a container (qcow2 or VMDK).
-//! [`Reader`] decodes both, and treats the image as untrusted. [`Writer`] writes raw images.
+//! [`Reader`] decodes both, and treats the image as untrusted. [`Writer`] writes raw images, and [`diff`] has Ceph's
+//! streams of changes.
 //!
 //! ```no_run
 //! # fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -25,11 +26,13 @@
 mod checksum;
 mod container;
 mod detect;
+pub mod diff;
 mod disk;
 mod doubts;
 mod error;
 mod fields;
 mod format;
+mod nbd;
 mod partitions;
 mod pending_file;
 mod reader;

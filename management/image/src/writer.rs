@@ -13,7 +13,7 @@ use crate::sparse::write_sparse;
 
 static ZEROES: [u8; 64 << 10] = [0; _];
 
-enum Sink {
+pub(crate) enum Sink {
     /// A regular file, which gets holes for zeroes.
     Sparse(PendingFile),
     /// A device or a pipe, which gets every byte.
@@ -31,7 +31,7 @@ impl Sink {
         PendingFile::create(path, bytes).map(Self::Sparse)
     }
 
-    fn open(path: &Path, bytes: u64, overwrite: bool) -> io::Result<Self> {
+    pub(crate) fn open(path: &Path, bytes: u64, overwrite: bool) -> io::Result<Self> {
         if path == Path::new("-") {
             return Ok(Self::Stream(io::stdout().as_fd().try_clone_to_owned()?.into()));
         }
@@ -59,6 +59,22 @@ impl Sink {
             file.rewind()?;
         }
         Ok(Self::Stream(file))
+    }
+
+    pub(crate) fn file(&self) -> &File {
+        match self {
+            Self::Sparse(pending) => pending.file(),
+            Self::Stream(file) => file,
+        }
+    }
+
+    /// Makes what was written durable, and gives a regular file its name.
+    pub(crate) fn finish(self, overwrite: bool) -> io::Result<()> {
+        match self {
+            Self::Sparse(pending) => pending.publish(overwrite),
+            Self::Stream(file) if file.metadata()?.file_type().is_block_device() => file.sync_all(),
+            Self::Stream(_) => Ok(()),
+        }
     }
 }
 
@@ -129,11 +145,7 @@ impl Writer {
     /// If a file has taken the name in the meantime and `overwrite` was not set.
     pub fn finish(mut self) -> io::Result<Option<String>> {
         self.fill_gap(self.bytes - self.position)?;
-        match self.sink {
-            Sink::Sparse(pending) => pending.publish(self.overwrite)?,
-            Sink::Stream(file) if file.metadata()?.file_type().is_block_device() => file.sync_all()?,
-            Sink::Stream(_) => {}
-        }
+        self.sink.finish(self.overwrite)?;
         Ok(self.hasher.sha256())
     }
 }

@@ -1,7 +1,9 @@
 //! Backups of a cluster's volumes. This module connects a [`Client`](weft_client::Client) to a [`Repository`].
 
 mod choice;
+mod contents;
 mod create;
+mod cut;
 mod restore;
 mod rollback;
 mod runner;
@@ -21,6 +23,7 @@ use weft_state::services::{Purpose, Snapshot};
 use crate::{Observer, unless_interrupted};
 
 pub use choice::{Choice, Selection};
+pub use contents::OpenBackup;
 pub use restore::{RestoreOptions, Restored};
 pub use runner::run_schedules;
 
@@ -32,6 +35,8 @@ pub struct Backups {
     pub keys: Vec<ClusterKey>,
     /// Whether a new repository in S3 may have no key.
     pub no_encrypt: bool,
+    /// Whether schedules leave the repository unpruned, since their credentials cannot delete.
+    pub is_append_only: bool,
     /// What the location has to hold.
     pub expected: Expected,
 }
@@ -202,8 +207,14 @@ impl Backups {
         source: Option<Reference<'_>>,
         observer: &impl Observer,
     ) -> Result<Vec<Verified>> {
-        self.verify_chosen(Choice { source, origin: None }, observer)
-            .await
+        self.verify_chosen(
+            Choice {
+                source,
+                ..Choice::default()
+            },
+            observer,
+        )
+        .await
     }
 
     /// Like [`Self::verify`], for any choice of backups.

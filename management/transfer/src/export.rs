@@ -20,7 +20,8 @@ pub trait Sink {
 pub struct Export {
     snapshot: Option<SnapshotId>,
     pub(crate) reader: SnapshotReader,
-    pub(crate) block_bytes: u32,
+    /// The logical block size that hosts see.
+    pub block_bytes: u32,
 }
 
 impl Export {
@@ -53,12 +54,23 @@ impl Export {
 
 /// Writes all of `contents`, reading only where there may be data. The last part is empty, and lies at the end.
 pub async fn copy(contents: &Contents, sink: &mut impl Sink, observer: &impl Observer) -> Result<()> {
+    copy_changes(contents, None, sink, observer).await
+}
+
+/// Does [`copy`], or with `since` writes exactly the ranges that have changed since that snapshot.
+pub(crate) async fn copy_changes(
+    contents: &Contents,
+    since: Option<&Contents>,
+    sink: &mut impl Sink,
+    observer: &impl Observer,
+) -> Result<()> {
+    let gap_bytes = since.map_or(GAP_BYTES_MAX, |_| 0);
     let (size, mut next) = (contents.size_bytes(), Some(0));
     while let Some(offset) = next.filter(|offset| *offset < size) {
         let ranges;
-        (ranges, next) = contents.changes(None, offset).await?;
+        (ranges, next) = contents.changes(since, offset).await?;
         let read = async |range: ByteRange| Ok::<_, Error>((range.offset, contents.read(range).await?));
-        let mut reads = stream::iter(plan_reads(&ranges, size))
+        let mut reads = stream::iter(plan_reads(&ranges, size, gap_bytes))
             .map(read)
             .buffered(DEPTH)
             .ready_chunks(DEPTH);
@@ -72,13 +84,13 @@ pub async fn copy(contents: &Contents, sink: &mut impl Sink, observer: &impl Obs
 }
 
 /// Covers the parts of `ranges` below `size` with few reads of at most [`CHUNK_BYTES`].
-fn plan_reads(ranges: &[ByteRange], size: u64) -> Vec<ByteRange> {
+fn plan_reads(ranges: &[ByteRange], size: u64, gap_bytes: u64) -> Vec<ByteRange> {
     let mut reads: Vec<ByteRange> = Vec::new();
     for range in ranges {
         let (mut offset, end) = (range.offset, size.min(range.offset + range.length));
         while offset < end {
             let is_near = |last: &ByteRange| {
-                offset <= last.offset + last.length + GAP_BYTES_MAX && offset < last.offset + CHUNK_BYTES
+                offset <= last.offset + last.length + gap_bytes && offset < last.offset + CHUNK_BYTES
             };
             let start = reads
                 .pop_if(|last| is_near(last))
@@ -109,6 +121,7 @@ mod tests {
         let reads = plan_reads(
             &kib(&[(0, 4), (8, 4), (500, 4), (512, 2048), (4000, 4000)]),
             4096 << 10,
+            GAP_BYTES_MAX,
         );
         assert_eq!(
             reads,

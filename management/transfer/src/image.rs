@@ -12,6 +12,7 @@ use weft_message::{Message, Reason, message};
 use crate::data_checksum::DataChecksum;
 use crate::export::{self, Export, Sink};
 use crate::import::{self, BATCH_CHUNKS, Image, Import};
+use crate::update::{Update, Updated, check_block_size};
 use crate::{Observer, unless_interrupted};
 
 /// An image that is to become a volume.
@@ -45,6 +46,35 @@ pub struct Imported {
     pub data_checksum: Option<String>,
     /// What is doubtful about the image.
     pub warnings: Vec<Message>,
+    /// What has changed, if an existing volume was updated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub update: Option<Updated>,
+}
+
+/// The volume that an image goes to.
+enum Destination<'a> {
+    New(Box<Import<'a>>),
+    Existing(Box<Update>),
+}
+
+impl Destination<'_> {
+    async fn write(&mut self, chunks: Vec<(u64, Vec<u8>)>, end: u64) -> Result<()> {
+        match self {
+            Self::New(import) => import.write(chunks, end).await,
+            Self::Existing(update) => update.write(chunks, end).await,
+        }
+    }
+
+    /// Returns the volume's size, and what an update has done.
+    async fn finish(&mut self, bytes: u64) -> Result<(u64, Option<Updated>)> {
+        Ok(match self {
+            Self::New(import) => (import.finish(bytes).await?, None),
+            Self::Existing(update) => {
+                let updated = update.finish_disk(bytes).await?;
+                (update.size_bytes(), Some(updated))
+            }
+        })
+    }
 }
 
 async fn on_thread<T: Send + 'static, E: From<std::io::Error> + Send + 'static>(
@@ -55,7 +85,7 @@ async fn on_thread<T: Send + 'static, E: From<std::io::Error> + Send + 'static>(
     receiver.await.map_err(std::io::Error::other)?
 }
 
-async fn read<T: Send + 'static>(
+pub(crate) async fn read<T: Send + 'static>(
     label: &str,
     work: impl FnOnce() -> Result<T, weft_image::Error> + Send + 'static,
 ) -> Result<T> {
@@ -81,8 +111,33 @@ pub async fn import(
     options: &VolumeOptions,
     observer: &impl Observer,
 ) -> Result<Imported> {
-    let label = &source.label;
     import::check_name(client, name).await?;
+    import_into(client, name, source, Some(options), observer).await
+}
+
+/// Gives the volume `name` the contents of an image, and writes only the blocks that differ.
+///
+/// # Errors
+/// As [`import`], and `Refused` if the volume is attached.
+pub async fn update(
+    client: &Client,
+    name: &str,
+    source: ImageSource,
+    observer: &impl Observer,
+) -> Result<Imported> {
+    client.updatable_volume(name).await?;
+    import_into(client, name, source, None, observer).await
+}
+
+/// Creates a volume with `options`, and without them updates the volume.
+async fn import_into(
+    client: &Client,
+    name: &str,
+    source: ImageSource,
+    options: Option<&VolumeOptions>,
+    observer: &impl Observer,
+) -> Result<Imported> {
+    let label = &source.label;
     let is_forced = source.options.force;
     let checksum = (!source.options.no_checksum).then(DataChecksum::default);
     let start = move || Opening::start(source.input, source.options);
@@ -94,8 +149,11 @@ pub async fn import(
         force: true,
     };
     // Refuse what the header already shows, because unpacking a container can take hours.
-    let spec = import::volume_spec(name, &image, options)?;
-    client.check_volume_spec(&spec).await?;
+    if let Some(options) = options {
+        client
+            .check_volume_spec(&import::volume_spec(name, &image, options)?)
+            .await?;
+    }
     let reader = unless_interrupted(observer, read(label, move || opening.finish())).await?;
     if !reader.notices_truncation() && !is_forced {
         return Err(Error::refused(format!(
@@ -105,7 +163,7 @@ pub async fn import(
             "give --length or --checksum, or use --force to take whatever arrives"
         )));
     }
-    let block_bytes = source
+    let mut block_bytes = source
         .block_bytes
         .or(reader.block_bytes())
         .unwrap_or(image.block_bytes);
@@ -113,14 +171,24 @@ pub async fn import(
         message!("the partition table is for blocks of {found} bytes, so hosts will not find it; import the image without --block-bytes")
     });
     image.block_bytes = block_bytes;
-    let mut import = Import::begin_with(client, name, image, options, observer).await?;
+    let mut destination = if let Some(options) = options {
+        Destination::New(Box::new(
+            Import::begin_with(client, name, image, options, observer).await?,
+        ))
+    } else {
+        let volume = client.updatable_volume(name).await?;
+        block_bytes = reader.block_bytes().unwrap_or(volume.block_bytes);
+        check_block_size(&volume, block_bytes)?;
+        Destination::Existing(Box::new(Update::begin(client, name, "import").await?))
+    };
     let filled = async {
-        let copied = copy(&mut import, reader, checksum, label, observer);
+        let copied = copy(&mut destination, reader, checksum, label, observer);
         let (summary, checksum) = unless_interrupted(observer, copied).await?;
-        Ok((import.finish(summary.disk_bytes).await?, summary, checksum))
+        Ok((destination.finish(summary.disk_bytes).await?, summary, checksum))
     };
     match filled.await {
-        Ok((bytes, summary, data_checksum)) => Ok(Imported {
+        Ok(((bytes, update), summary, data_checksum)) => Ok(Imported {
+            update,
             volume: name.to_owned(),
             bytes,
             block_bytes,
@@ -136,20 +204,25 @@ pub async fn import(
                 .collect(),
         }),
         Err(error) => {
-            import.abandon(observer).await;
+            match destination {
+                Destination::New(import) => import.abandon(observer).await,
+                Destination::Existing(update) => update.abandon(observer),
+            }
             Err(error)
         }
     }
 }
 
 async fn copy(
-    import: &mut Import<'_>,
+    destination: &mut Destination<'_>,
     mut reader: Reader,
     mut checksum: Option<DataChecksum>,
     label: &str,
     observer: &impl Observer,
 ) -> Result<(Summary, Option<String>)> {
-    import.check_room(observer).await?;
+    if let Destination::New(import) = destination {
+        import.check_room(observer).await?;
+    }
     let mut next = Some(Vec::<(u64, Vec<u8>)>::new());
     while let Some(chunks) = next {
         let end = chunks.last().map_or(0, |(at, _)| at + 1).max(reader.position());
@@ -160,7 +233,7 @@ async fn copy(
             }
             Ok((next, reader, checksum))
         });
-        ((next, reader, checksum), ()) = tokio::try_join!(reading, import.write(chunks, end))?;
+        ((next, reader, checksum), ()) = tokio::try_join!(reading, destination.write(chunks, end))?;
         observer.progress(end, reader.disk_bytes());
     }
     let summary = read(label, move || reader.finish()).await?;
@@ -180,24 +253,68 @@ pub struct Exported {
     pub data_checksum: Option<String>,
 }
 
-struct ImageFile<'a> {
+/// Runs `work`, which writes to `path`.
+pub(crate) async fn write<T: Send + 'static>(
+    path: &Path,
+    work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
+) -> Result<T> {
+    on_thread(work).await.map_err(|error| {
+        let name = path.display().to_string();
+        let failure = Error::new(ErrorKind::Other, format!("cannot write {name}: {error}"));
+        match error.kind() {
+            std::io::ErrorKind::AlreadyExists => failure.because(Reason::NameTaken { name }),
+            _ => failure,
+        }
+    })
+}
+
+/// Where a raw image is written.
+#[derive(Clone, Copy, Debug)]
+pub struct ImageTarget<'a> {
+    /// The file or the device. `-` is the standard output.
+    pub path: &'a Path,
+    /// Whether it may exist.
+    pub overwrite: bool,
+    /// Whether the checksums are left out.
+    pub no_checksum: bool,
+}
+
+pub(crate) struct ImageFile<'a> {
     path: &'a Path,
+    bytes: u64,
     writer: Option<Writer>,
     checksum: Option<DataChecksum>,
 }
 
-impl ImageFile<'_> {
-    async fn run<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
-    ) -> Result<T> {
-        on_thread(work).await.map_err(|error| {
-            let name = self.path.display().to_string();
-            let failure = Error::new(ErrorKind::Other, format!("cannot write {name}: {error}"));
-            match error.kind() {
-                std::io::ErrorKind::AlreadyExists => failure.because(Reason::NameTaken { name }),
-                _ => failure,
-            }
+impl<'a> ImageFile<'a> {
+    pub(crate) async fn create(
+        ImageTarget {
+            path,
+            overwrite,
+            no_checksum,
+        }: ImageTarget<'a>,
+        bytes: u64,
+    ) -> Result<Self> {
+        let owned = path.to_owned();
+        let writer = write(path, move || {
+            Writer::create(&owned, bytes, overwrite, no_checksum)
+        })
+        .await?;
+        Ok(Self {
+            path,
+            bytes,
+            writer: Some(writer),
+            checksum: (!no_checksum).then(DataChecksum::default),
+        })
+    }
+
+    pub(crate) async fn finish(mut self, block_bytes: u32) -> Result<Exported> {
+        let writer = self.take();
+        Ok(Exported {
+            bytes: self.bytes,
+            block_bytes,
+            sha256: write(self.path, move || writer.finish()).await?,
+            data_checksum: self.checksum.as_ref().map(DataChecksum::finish),
         })
     }
 
@@ -210,50 +327,32 @@ impl Sink for ImageFile<'_> {
     async fn write(&mut self, parts: Vec<(u64, Vec<u8>)>) -> Result<()> {
         let mut writer = self.take();
         let mut checksum = self.checksum.take();
-        let write = move || {
+        let add = move || {
             parts.iter().try_for_each(|(at, data)| writer.write(*at, data))?;
             if let Some(checksum) = &mut checksum {
                 checksum.update(&parts);
             }
             Ok((Some(writer), checksum))
         };
-        (self.writer, self.checksum) = self.run(write).await?;
+        (self.writer, self.checksum) = write(self.path, add).await?;
         Ok(())
     }
 }
 
-/// Writes `VOLUME` or `VOLUME@SNAPSHOT` to `path` as a raw image. `-` is the standard output.
+/// Writes `VOLUME` or `VOLUME@SNAPSHOT` as a raw image.
 pub async fn export(
     client: &Client,
     source: &str,
-    path: &Path,
-    overwrite: bool,
-    no_checksum: bool,
+    target: ImageTarget<'_>,
     observer: &impl Observer,
 ) -> Result<Exported> {
     let export = Export::new(client, source).await?;
     let work = async {
         let contents = export.open().await?;
-        let bytes = contents.size_bytes();
-        let mut file = ImageFile {
-            path,
-            writer: None,
-            checksum: (!no_checksum).then(DataChecksum::default),
-        };
-        let path = path.to_owned();
-        file.writer = Some(
-            file.run(move || Writer::create(&path, bytes, overwrite, no_checksum))
-                .await?,
-        );
+        let mut file = ImageFile::create(target, contents.size_bytes()).await?;
         export::copy(&contents, &mut file, observer).await?;
         export.reader.confirm().await?;
-        let writer = file.take();
-        Ok(Exported {
-            bytes,
-            block_bytes: export.block_bytes,
-            sha256: file.run(move || writer.finish()).await?,
-            data_checksum: file.checksum.as_ref().map(DataChecksum::finish),
-        })
+        file.finish(export.block_bytes).await
     };
     let exported = unless_interrupted(observer, work).await;
     export.end().await;

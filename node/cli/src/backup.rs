@@ -1,31 +1,21 @@
 //! `weft backup`.
 
-use std::path::PathBuf;
+mod contents;
+mod repository;
 
 use clap::{Args, Subcommand};
 use weft_backup::Verified;
 use weft_client::{Reference, format_bytes, format_count};
-use weft_encryption::ClusterKey;
 use weft_proto::nqn::escape;
-use weft_transfer::backup::{BackupInfo, Backups, Choice, RestoreOptions, Restored, Selection};
+use weft_transfer::backup::{BackupInfo, Choice, Expected, Selection};
 
+use self::contents::{ExportArgs, MountArgs, RestoreArgs};
+use self::repository::RepositoryArgs;
 use super::backup_schedule::{BackupScheduleCommand, RetentionArgs};
 use super::exit::Exit;
 use super::meter::{Meter, watch};
-use super::options::NewVolumeArgs;
 use super::output::{or_dash, timestamp};
 use super::{Failure, Result, Session};
-
-/// Where the backups are.
-#[derive(Debug, Args)]
-pub(crate) struct RepositoryArgs {
-    /// A directory, or s3://BUCKET/PREFIX with the usual AWS_ variables in the environment.
-    #[arg(long, short, value_name = "LOCATION")]
-    pub(crate) repository: String,
-    /// The key of an encrypted repository, as from `openssl rand -hex 32`. With this option a new repository is encrypted.
-    #[arg(long, value_name = "FILE")]
-    pub(crate) key_file: Option<PathBuf>,
-}
 
 /// Tells volumes of one name apart.
 #[derive(Debug, Args)]
@@ -40,6 +30,7 @@ impl OriginArgs {
         Ok(Choice {
             source: source.map(Reference::parse).transpose()?,
             origin: self.origin.as_deref(),
+            until: None,
         })
     }
 }
@@ -74,32 +65,12 @@ pub(crate) enum BackupCommand {
         #[command(flatten)]
         place: RepositoryArgs,
     },
-    /// Create a volume from a backup, in any cluster. Run the command again to resume after an interruption.
-    Restore {
-        /// A backup. Default: the volume's newest.
-        #[arg(value_name = "VOLUME[@BACKUP]")]
-        source: String,
-        /// Name of the new volume.
-        name: String,
-        #[command(flatten)]
-        new: NewVolumeArgs,
-        /// Store the data of a volume that was encrypted as plaintext.
-        #[arg(long, conflicts_with = "encrypt")]
-        no_encrypt: bool,
-        /// Leave out the filters that the volume had.
-        #[arg(long)]
-        no_filters: bool,
-        /// Leave out the labels that the volume had, and so the schedules that select by those labels.
-        #[arg(long)]
-        no_labels: bool,
-        /// Restore the rest of a damaged backup. Parts that become zeroes are listed, and then the exit code is 1.
-        #[arg(long)]
-        skip_damaged: bool,
-        #[command(flatten)]
-        origin: OriginArgs,
-        #[command(flatten)]
-        place: RepositoryArgs,
-    },
+    /// Create a volume from a backup, or restore one in place, in any cluster. Run the command again to resume after an interruption.
+    Restore(RestoreArgs),
+    /// Write a backup to a raw image, and print its checksums. The command needs no cluster.
+    Export(ExportArgs),
+    /// Mount the file system of a backup read-only, until `umount`. Only what is read is fetched. The command needs root, and no cluster.
+    Mount(MountArgs),
     /// Read backups and compare them with their checksums. Exits with 1 if a backup is damaged, and with 3 if there is no backup. The command needs no cluster.
     Verify {
         /// Default: all backups.
@@ -133,42 +104,6 @@ pub(crate) enum BackupCommand {
     Schedule(BackupScheduleCommand),
 }
 
-impl RepositoryArgs {
-    fn backups(self) -> Result<Backups> {
-        let read = |file: &std::path::Path| {
-            if !file.exists() && ClusterKey::parse_all(file.as_os_str().as_encoded_bytes()).is_ok() {
-                return Err(Failure::new(
-                    Exit::Failed,
-                    "--key-file takes the name of a file, and not the key",
-                ));
-            }
-            let keys =
-                weft_agent::cluster_keys::read(file).and_then(|text| Ok(ClusterKey::parse_all(&text)?));
-            keys.map_err(|error| {
-                Failure::new(
-                    Exit::Failed,
-                    escape(&format!("--key-file {}: {error:#}", file.display())),
-                )
-            })
-        };
-        Ok(Backups {
-            no_encrypt: false,
-            expected: Default::default(),
-            keys: self
-                .key_file
-                .as_deref()
-                .map(read)
-                .transpose()?
-                .unwrap_or_default(),
-            // Not by clap, whose error would repeat a password in it.
-            location: self
-                .repository
-                .parse()
-                .map_err(|error: weft_backup::Error| Failure::new(Exit::Usage, error.to_string()))?,
-        })
-    }
-}
-
 fn list_row(backup: &BackupInfo) -> Vec<String> {
     vec![
         backup.volume.clone(),
@@ -179,21 +114,6 @@ fn list_row(backup: &BackupInfo) -> Vec<String> {
         backup.state.to_owned() + if backup.in_doubt { ", in doubt" } else { "" },
         or_dash(backup.origin.clone()),
     ]
-}
-
-fn restored_text(restored: &Restored) -> String {
-    let mut text = format!(
-        "volume {} restored from backup {}\n",
-        restored.volume, restored.backup
-    );
-    for range in &restored.skipped {
-        text += &format!(
-            "  damaged, and now zeroes: {} at byte {}\n",
-            format_bytes(range.length),
-            range.offset
-        );
-    }
-    text
 }
 
 fn verdict(found: &Verified) -> String {
@@ -224,14 +144,15 @@ impl Session {
                 new_repository,
                 place,
             } => {
-                let mut backups = Backups {
-                    no_encrypt,
-                    ..place.backups()?
-                };
-                if !new_repository {
+                let (mut backups, configured) = place.resolve()?;
+                backups.no_encrypt |= no_encrypt;
+                if let Some(name) = configured {
+                    backups.expected =
+                        Expected::of_configured(client, &name, &source, new_repository).await?;
+                } else if !new_repository {
                     let map = client.map_with(&source).await?;
                     let (volume, _) = Reference::parse(&source)?.resolve(&map)?;
-                    backups.expected = weft_transfer::backup::Expected::of_location(&map, volume);
+                    backups.expected = Expected::of_location(&map, volume);
                 }
                 let stored =
                     watch(async |meter| backups.create(client, &source, name, full, meter).await).await?;
@@ -244,37 +165,9 @@ impl Session {
                     )
                 });
             }
-            BackupCommand::Restore {
-                source,
-                name,
-                new,
-                no_encrypt,
-                no_filters,
-                no_labels,
-                skip_damaged,
-                origin,
-                place,
-            } => {
-                let backups = place.backups()?;
-                let options = new.options();
-                let choice = origin.choose(Some(&source))?;
-                let how = RestoreOptions {
-                    no_encrypt,
-                    no_filters,
-                    no_labels,
-                    skip_damaged,
-                };
-                let restored = watch(async |meter| {
-                    backups
-                        .restore_chosen(client, choice, &name, &options, how, meter)
-                        .await
-                })
-                .await?;
-                output.one(&restored, restored_text);
-                if !restored.skipped.is_empty() {
-                    return Err(Failure::Verdict(Exit::Failed.code()));
-                }
-            }
+            BackupCommand::Restore(args) => self.restore_backup(args).await?,
+            BackupCommand::Export(args) => self.export_backup(args).await?,
+            BackupCommand::Mount(args) => self.mount_backup(args).await?,
             BackupCommand::List { volume, place } => {
                 let header = ["VOLUME", "BACKUP", "CREATED", "SIZE", "ADDED", "STATE", "ORIGIN"];
                 let backups = place.backups()?.list(volume.as_deref()).await?;

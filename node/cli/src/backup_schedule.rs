@@ -5,11 +5,11 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use weft_client::{BackupScheduleInfo, BackupSubject};
 use weft_state::labels::Selector;
-use weft_state::services::{BackupSchedule, Retention, format_interval};
+use weft_state::services::{BackupSchedule, Retention, TimeOfDay};
 
 use super::exit::Exit;
 use super::output::{or_dash, timestamp};
-use super::values::parse_duration;
+use super::values::{parse_duration, parse_rate_limit};
 use super::{Failure, Result, Session};
 
 /// Which backups stay. One stays if any rule keeps it.
@@ -103,9 +103,15 @@ pub(crate) enum BackupScheduleCommand {
         /// The name of a repository in the agents' configuration.
         #[arg(long, short, value_name = "NAME")]
         repository: String,
-        /// The interval, such as 6h or 1d. Intervals count from midnight UTC.
+        /// The interval, such as 6h or 1d. Intervals count from midnight UTC, or from --at.
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         every: Duration,
+        /// The time of day and its time zone, such as "02:30 Europe/Berlin". The interval must be whole hours.
+        #[arg(long, value_name = "TIME")]
+        at: Option<TimeOfDay>,
+        /// The most that the backups together write to the repository, such as 50MiB/s. Default: no limit.
+        #[arg(long, value_name = "RATE", value_parser = parse_rate_limit)]
+        max_bandwidth: Option<u64>,
         #[command(flatten)]
         retention: RetentionArgs,
         /// The interval at which all backups of each volume are read and verified. Default: 30d.
@@ -138,6 +144,8 @@ impl Session {
                 subject,
                 repository,
                 every,
+                at,
+                max_bandwidth,
                 retention,
                 verify_every,
                 no_verify,
@@ -151,6 +159,8 @@ impl Session {
                     every_seconds: every.as_secs(),
                     retention: retention.rules().unwrap_or_default(),
                     verify_every_seconds: if no_verify { 0 } else { verify_every },
+                    at,
+                    max_bytes_per_second: max_bandwidth.unwrap_or(0) << 20,
                 };
                 let subject = subject.required()?;
                 let schedules = client
@@ -193,7 +203,14 @@ fn row(info: &BackupScheduleInfo) -> Vec<String> {
         or_dash((!info.selectors.is_empty()).then(|| info.selectors.join(" "))),
         info.repository.clone(),
         or_dash(info.runner.clone()),
-        format_interval(info.schedule.every_seconds),
+        match info.schedule.max_bytes_per_second {
+            0 => info.schedule.times(),
+            rate => format!(
+                "{}, at most {}/s",
+                info.schedule.times(),
+                weft_client::format_bytes(rate)
+            ),
+        },
         info.schedule.retention.to_string(),
         or_dash(status.last_at.map(timestamp)),
         or_dash(status.verified_at.map(timestamp)),

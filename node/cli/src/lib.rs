@@ -57,6 +57,7 @@ mod transfer;
 mod trash;
 mod upgrade;
 mod values;
+mod view;
 mod volume;
 mod wait;
 

@@ -55,10 +55,14 @@ pub(crate) struct ConnectionArgs {
 /// `weft volume mount`
 #[derive(Debug, Args)]
 pub(crate) struct MountArgs {
-    /// Volume name.
+    /// A volume, or a snapshot, which is mounted read-only.
+    #[arg(value_name = "VOLUME[@SNAPSHOT]")]
     pub(crate) name: String,
     /// The mount point. The directory is created if it does not exist.
     pub(crate) directory: PathBuf,
+    /// Mount this partition read-only. A volume is shown as it is now, and its guest may keep running.
+    #[arg(long, value_name = "NUMBER")]
+    pub(crate) partition: Option<u32>,
     /// Create a file system of this type if the volume holds no data.
     #[arg(long, value_name = "TYPE", value_parser = one_of(weft_host::filesystem::TYPES.map(|kind| (kind, kind))))]
     pub(crate) mkfs: Option<&'static str>,
@@ -274,6 +278,9 @@ fn mounted_elsewhere(volume: &str, saved: &Saved) -> anyhow::Error {
 
 impl Session {
     pub(super) async fn mount(&self, mut args: MountArgs) -> Result<()> {
+        if args.name.contains('@') || args.partition.is_some() {
+            return self.mount_snapshot(args).await;
+        }
         let (host, _lock) = args.connection.locked_host()?;
         let info = self.client.volume(&args.name).await?.info;
         // This machine's records use the name that the volume had when it was connected.
@@ -426,6 +433,12 @@ impl Session {
     async fn find_or_create_filesystem(&self, device: &Path, args: &MountArgs) -> Result<String> {
         let name = &args.name;
         let has_data = match format::examine(device)? {
+            Finding::Content(kind) if ["dos", "gpt"].contains(&kind.as_str()) => {
+                return Err(anyhow!(
+                    "volume {name} has partitions; read one with --partition, or write to them after `weft volume map`"
+                )
+                .into());
+            }
             Finding::Content(kind) => return Ok(kind),
             Finding::Unfinished => {
                 let ranges = self.data_ranges(name, device).await?;

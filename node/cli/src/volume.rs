@@ -119,7 +119,7 @@ pub(crate) enum VolumeCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Create a volume from a raw, qcow2 or VMDK image, and print its checksums.
+    /// Create or update a volume from a raw, qcow2 or VMDK image, and print its checksums.
     Import(ImportArgs),
     /// Write a volume or a snapshot to a raw image, and print its checksums.
     Export(ExportArgs),

@@ -25,6 +25,7 @@ pub(crate) fn commands(last: &Volume, level: Level) -> anyhow::Result<Vec<Comman
             ..Retention::default()
         },
         verify_every_seconds: BackupSchedule::VERIFY_EVERY_SECONDS_DEFAULT,
+        ..BackupSchedule::default()
     };
     let snapshot = NewSnapshot {
         name: "export-1".to_owned(),

@@ -135,6 +135,7 @@ fn images_backups_and_tasks_outlast_broken_uploads_and_a_killed_agent() {
     let location = folder.path().join("backups").display().to_string();
     let repositories = vec![RepositoryConfig {
         no_encrypt: false,
+        append_only: false,
         name: "r".into(),
         location,
         key_file: None,
@@ -209,6 +210,7 @@ fn errors_name_fields_and_not_flags() {
     let folder = folder();
     let repositories = vec![RepositoryConfig {
         no_encrypt: false,
+        append_only: false,
         name: "r".into(),
         location: folder.path().join("backups").display().to_string(),
         key_file: None,

@@ -42,7 +42,7 @@ fn round_trip(place: &str, environment: &[(&str, &str)]) {
     let second = weft(&first, "create v");
     assert_eq!(
         (&second["read_bytes"], &second["parent"]),
-        (&json!(1 << 20), &json!("one"))
+        (&json!(128 << 10), &json!("one"))
     );
     assert_eq!(
         run(&first, "snapshot list").as_array().unwrap().len(),
@@ -55,8 +55,9 @@ fn round_trip(place: &str, environment: &[(&str, &str)]) {
     weft(&other, "restore v@one old --ec 2+1");
     expect(&other, &attach(&other, "old"), 0..64, 1);
     let pruned = weft(&other, "prune --keep 1");
+    // Only the first index page is free, since the second backup still has all chunks.
     assert!(
-        pruned["deleted"][0]["name"] == "one" && pruned["freed_bytes"].as_u64() >= Some(1 << 20),
+        pruned["deleted"][0]["name"] == "one" && pruned["freed_bytes"].as_u64() > Some(0),
         "{pruned}"
     );
     assert_eq!(weft(&other, "verify")[0]["data_bytes"], 8 << 20);

@@ -43,6 +43,7 @@ fn site(folder: &Path, nodes: usize, is_secure: bool) -> Agents {
     agents.set_api(ApiConfig {
         repositories: vec![RepositoryConfig {
             no_encrypt: false,
+            append_only: false,
             name: "nas".into(),
             location: folder.join("nas").display().to_string(),
             key_file: None,

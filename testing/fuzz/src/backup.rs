@@ -1,7 +1,7 @@
 //! The objects and the manifests of a backup repository.
 
-use weft_backup::Manifest;
 use weft_backup::codec::Codec;
+use weft_backup::{Manifest, Page};
 use weft_encryption::VolumeKey;
 
 const MANIFEST: &str = r#"{"volume":"v","name":"n","volume_uuid":"01010101010101010101010101010101",
@@ -9,7 +9,7 @@ const MANIFEST: &str = r#"{"volume":"v","name":"n","volume_uuid":"01010101010101
 "geometry":{"k":2,"m":1},"encrypted":false,"compression":"lz4","parent":null,"since":null,"done_bytes":0,"read_bytes":0,
 "added_bytes":0,"pages":[[0,"0303030303030303030303030303030303030303030303030303030303030303"]]}"#;
 
-/// An object decodes to the contents that its name says, or not at all. A manifest that parses round-trips.
+/// An object decodes to the contents that its name says, or not at all. A page or a manifest that parses round-trips.
 pub fn run(data: &[u8]) {
     for codec in [
         Codec::new(None),
@@ -19,6 +19,12 @@ pub fn run(data: &[u8]) {
         assert!(decoded.is_none_or(|plain| plain == MANIFEST.as_bytes()));
         let again = codec.decode(codec.id(data), codec.encode(data), data.len());
         assert_eq!(again.as_deref(), Some(data));
+    }
+    // A page with packs has half a MiB, so the input is only its end.
+    let padded = [&vec![0; (544 << 10) - data.len().min(64)], data].concat();
+    if let Some(page) = Page::parse(&padded) {
+        let bytes = page.encode();
+        assert_eq!(Page::parse(&bytes).map(|again| again.encode()), Some(bytes));
     }
     if let Some(manifest) = Manifest::parse(data) {
         let json = serde_json::to_vec(&manifest).expect("a manifest is JSON");

@@ -28,6 +28,23 @@ pub fn run(data: &[u8]) {
     let name = NAMES[usize::from(*selector) % NAMES.len()];
     let result = bounded(64 << 20, || read(name, image));
     assert!(!matches!(result, Err(Error::Io(_))), "{result:?}");
+    let result = bounded(64 << 20, || read_diff(image));
+    assert!(!matches!(result, Err(Error::Io(_))), "{result:?}");
+}
+
+fn read_diff(records: &[u8]) -> Result<(), Error> {
+    let stream = [b"rbd diff v1\ns\0\0\0\0\0\0\0\x01", records].concat();
+    let mut reader = weft_image::diff::Reader::open(Box::new(Cursor::new(stream)))?;
+    let mut next = 0;
+    for _ in 0..BATCHES_MAX {
+        for patch in reader.next_batch()? {
+            let span = patch.span();
+            assert!(next <= span.start && span.end - span.start <= CHUNK_BYTES);
+            patch.apply(&mut vec![0; (span.end - span.start) as usize]);
+            next = span.end;
+        }
+    }
+    Ok(())
 }
 
 fn read(name: &str, image: &[u8]) -> Result<(), Error> {

@@ -31,6 +31,9 @@ pub fn run(data: &[u8]) {
             .map(|time| assert_eq!(parse::duration(&format!("{}s", time.as_secs())), Ok(time))),
         parse::volume_geometry(&text)
             .map(|code| assert_eq!(parse::volume_geometry(&code.to_string()), Ok(code))),
+        parse::moment(&text).map(|moment| assert!(moment.start(1 << 31) <= moment.end(1 << 31))),
+        text.parse::<weft_state::services::TimeOfDay>()
+            .map(|time| assert_eq!(time.to_string().parse(), Ok(time))),
         parse::nqn(&text).map(|nqn| assert_eq!(parse::nqn(&nqn.to_string()), Ok(nqn))),
         text.parse::<Network>()
             .map(|network| assert_eq!(network.to_string().parse(), Ok(network))),

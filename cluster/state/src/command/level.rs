@@ -7,7 +7,7 @@ use super::Command;
 use super::drives::{DriveCommand, HealCommand};
 use super::hosts::HostCommand;
 use super::security::SecurityCommand;
-use super::services::{FillCommand, HoldCommand, ServiceCommand};
+use super::services::{BackupCommand, FillCommand, HoldCommand, LabelCommand, ServiceCommand};
 use crate::level::{Feature, Level};
 use crate::map::policy::PolicySetting;
 use crate::replay::OldFeature;
@@ -68,6 +68,11 @@ impl Command {
             Self::Service(ServiceCommand::Clone { new, .. } | ServiceCommand::CreateEncrypted { new, .. })
                 if !new.filters.is_empty() => OldFeature::Filters.level(),
             Self::Service(ServiceCommand::SetAdapter { .. }) => OldFeature::ManagedAdapters.level(),
+            Self::Service(
+                ServiceCommand::Label(LabelCommand::SetBackups { schedule: Some(schedule), .. })
+                | ServiceCommand::Backup(BackupCommand::Set { schedule: Some(schedule), .. }),
+            ) if schedule.at.is_some() || schedule.max_bytes_per_second > 0 => Feature::BackupTimes.level(),
+            Self::Service(ServiceCommand::Fill(FillCommand::BeginUpdate { .. } | FillCommand::FinishUpdate { .. })) => Feature::Updates.level(),
             Self::Service(ServiceCommand::Label(_)) => OldFeature::Labels.level(),
             Self::CreateVolume(new) if !new.labels.is_empty() => OldFeature::Labels.level(),
             Self::Service(ServiceCommand::Clone { new, .. } | ServiceCommand::CreateEncrypted { new, .. })

@@ -307,7 +307,7 @@ impl HoldCommand {
     }
 }
 
-/// A step in the life of an unfinished volume.
+/// A step in the life of an unfinished volume, or of an update in place.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "as in `Filling`")]
 pub enum FillCommand {
@@ -335,6 +335,14 @@ pub enum FillCommand {
     Resume { volume: VolumeId, writer: u64 },
     /// Makes it an ordinary volume.
     Finish { volume: VolumeId, writer: u64 },
+    /// Closes a volume that has no hosts, for `writer` to change it. Replaces the writer of an unfinished update.
+    BeginUpdate {
+        volume: VolumeId,
+        writer: u64,
+        former: SnapshotId,
+    },
+    /// Opens the volume again.
+    FinishUpdate { volume: VolumeId, writer: u64 },
 }
 
 impl FillCommand {
@@ -344,7 +352,9 @@ impl FillCommand {
             Self::Renew { volume, .. }
             | Self::Stop { volume, .. }
             | Self::Resume { volume, .. }
-            | Self::Finish { volume, .. } => Acts::OnVolumes(vec![*volume]),
+            | Self::Finish { volume, .. }
+            | Self::BeginUpdate { volume, .. }
+            | Self::FinishUpdate { volume, .. } => Acts::OnVolumes(vec![*volume]),
         }
     }
 }

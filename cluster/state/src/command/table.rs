@@ -187,7 +187,7 @@ fn service_row(command: &Service) -> Row {
         Service::CreateSnapshot(_) | Service::Replication(Replication::Demote { .. }) => OPERATOR.served().timed(),
         Service::Replication(Replication::Take { .. }) => ROUTINE.served().timed(),
         Service::Revert { .. } | Service::Clone { .. } | Service::CreateEncrypted { .. }
-        | Service::Hold(Hold::Add { .. }) | Service::Fill(Fill::Begin { .. })
+        | Service::Hold(Hold::Add { .. }) | Service::Fill(Fill::Begin { .. } | Fill::BeginUpdate { .. })
         | Service::Replication(Replication::Add(_) | Replication::Promote { .. }) => OPERATOR.served(),
         Service::Replication(Replication::Sync { .. }) => ROUTINE.served(),
         Service::Trash { .. } => OPERATOR.timed(),
@@ -216,7 +216,7 @@ fn service_row(command: &Service) -> Row {
         | Service::SetQos { .. } | Service::ChangeQos { .. } | Service::SetQosCeiling { .. } | Service::SetAdapter { .. }
         | Service::SetTrashPeriod { .. } | Service::Restore { .. } | Service::Purge { .. }
         | Service::Hold(Hold::Remove { .. })
-        | Service::Fill(Fill::Stop { .. } | Fill::Finish { .. })
+        | Service::Fill(Fill::Stop { .. } | Fill::Finish { .. } | Fill::FinishUpdate { .. })
         | Service::Backup(Backup::Set { .. } | Backup::ForgetId { .. })
         | Service::Label(Label::Change { .. } | Label::SetSnapshots { .. } | Label::SetBackups { .. })
         | Service::Dedup(Dedup::SetPool { .. })

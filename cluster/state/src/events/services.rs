@@ -76,6 +76,19 @@ pub(super) fn changes(map: &ClusterMap, old: &Services, new: &Services) -> Vec<(
             format!("was reverted to snapshot {}", snapshot.name),
         ));
     }
+    match (old.update, new.update) {
+        (None, Some(_)) => events.push((
+            "update_started",
+            "is being changed by an import or a restore".to_owned(),
+        )),
+        (Some(_), None) if revert.is_none() => {
+            events.push((
+                "update_finished",
+                "has the contents of an import or a restore".to_owned(),
+            ));
+        }
+        _ => {}
+    }
     let intervals: BTreeSet<&u64> = old.schedules.keys().chain(new.schedules.keys()).collect();
     for every in intervals {
         // A selector's schedule has one event, and not one for each volume.
@@ -186,7 +199,7 @@ pub(super) fn backup_changes(
         .iter()
         .filter(|(name, schedule)| old.get(*name) != Some(schedule))
         .map(|(name, schedule)| {
-            let every = format_interval(schedule.every_seconds);
+            let every = schedule.times();
             format!(
                 "is backed up to {name} every {every}, and keeps {}",
                 schedule.retention

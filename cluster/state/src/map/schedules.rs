@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use serde::{Deserialize, Serialize};
 use weft_message::message;
 use weft_proto::id::NodeId;
 
+use super::time_of_day::TimeOfDay;
+use crate::defaults::is_default;
 use crate::refusal::{Refusal, invalid};
 
 pub(crate) const INTERVAL_SECONDS: RangeInclusive<u64> = 5..=366 * 86_400;
@@ -107,7 +109,7 @@ impl fmt::Display for Retention {
 }
 
 /// How a volume, or each volume of a pool, is backed up to one repository.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupSchedule {
     /// The interval of the backups. Intervals are counted from 1970, and one backup is made in each.
     pub every_seconds: u64,
@@ -115,6 +117,12 @@ pub struct BackupSchedule {
     pub retention: Retention,
     /// The interval at which the backups are read and verified, or 0 for never.
     pub verify_every_seconds: u64,
+    /// The local time from which intervals are counted, instead of midnight UTC. Level 9.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at: Option<TimeOfDay>,
+    /// The rate at which the backups together write to the repository, or 0 for no limit. Level 9.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub max_bytes_per_second: u64,
 }
 
 impl BackupSchedule {
@@ -124,12 +132,39 @@ impl BackupSchedule {
     /// The interval of verification unless the user chooses one.
     pub const VERIFY_EVERY_SECONDS_DEFAULT: u64 = 30 * 86_400;
 
+    /// Returns the interval that contains `time`. Both count seconds since 1970.
+    #[must_use]
+    pub fn interval_at(&self, time: u64) -> Range<u64> {
+        let every = self.every_seconds;
+        let start = time - time % every;
+        let local = self.at.and_then(|at| at.interval_at(every, time));
+        local.unwrap_or(start..start.saturating_add(every))
+    }
+
+    /// Whether the interval that contains `time` is the present one. A time in the future is not, so that a clock that ran
+    /// ahead does not stop the schedule once it is corrected.
+    #[must_use]
+    pub fn is_current(&self, time: u64, unix_now: u64) -> bool {
+        self.interval_at(unix_now).contains(&time)
+    }
+
+    /// Describes the interval and the time of day.
+    #[must_use]
+    pub fn times(&self) -> String {
+        let every = format_interval(self.every_seconds);
+        self.at.map_or(every.clone(), |at| format!("{every} at {at}"))
+    }
+
     /// Returns a schedule that makes, keeps and verifies at least the backups that either schedule does.
     pub(crate) fn covering(self, other: Self) -> Self {
         let verifications = [self.verify_every_seconds, other.verify_every_seconds].into_iter();
         let [one, another] = [self.retention, other.retention];
+        let rates = [self.max_bytes_per_second, other.max_bytes_per_second].into_iter();
+        let leading = std::cmp::min_by_key(self, other, |one| (one.every_seconds, one.at.is_none()));
         Self {
-            every_seconds: self.every_seconds.min(other.every_seconds),
+            every_seconds: leading.every_seconds,
+            at: leading.at,
+            max_bytes_per_second: rates.filter(|rate| *rate > 0).min().unwrap_or(0),
             retention: Retention {
                 keep: one.keep.max(another.keep),
                 keep_within_seconds: self
@@ -167,6 +202,13 @@ impl BackupSchedule {
             .into_iter()
             .chain(verification)
             .try_for_each(check_interval)?;
+        crate::services::replication::check_bandwidth(self.max_bytes_per_second)?;
+        if self.at.is_some() && !self.every_seconds.is_multiple_of(3600) {
+            return Err(invalid(
+                "interval",
+                "whole hours for a schedule with a time of day",
+            ));
+        }
         if self.retention.is_empty() {
             return Err(invalid(
                 "retention",
@@ -200,7 +242,7 @@ impl BackupStatus {
         let every = schedule.every_seconds;
         let due_at = self
             .last_at
-            .map_or(self.scheduled_at, |at| (at - at % every).saturating_add(every));
+            .map_or(self.scheduled_at, |at| schedule.interval_at(at).end);
         // A minute covers a failover.
         unix_now > due_at.saturating_add(every + 60)
     }

@@ -165,6 +165,15 @@ pub struct Filling {
     pub lease: Lease,
 }
 
+/// An import or a restore that changes a volume in place. It lasts until its writer finishes it, or the volume is reverted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Update {
+    /// Drawn by the client that may write.
+    pub writer: u64,
+    /// The snapshot with the contents from before the update.
+    pub former: SnapshotId,
+}
+
 /// The reservations of one volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -18,7 +18,7 @@ use crate::map::replication::{PointId, Replication};
 use crate::map::schedules::{BackupSchedule, BackupStatus, Schedule};
 use crate::map::security::Authors;
 use crate::map::services::{
-    Base, Filling, Flattening, Hold, Reservations, Revert, SnapshotState, Trashed, WrappedKey,
+    Base, Filling, Flattening, Hold, Reservations, Revert, SnapshotState, Trashed, Update, WrappedKey,
 };
 
 /// The data services of one volume.
@@ -56,6 +56,9 @@ pub struct Services {
     /// Set while an import or a restore has not finished writing the volume. Level 7.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub filling: Option<Filling>,
+    /// Set while an import or a restore has changed only a part of the volume. Level 9.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub update: Option<Update>,
     /// The volume's own backup schedules, by repository. Level 7.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) backup_schedules: BTreeMap<String, BackupSchedule>,

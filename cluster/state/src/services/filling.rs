@@ -6,7 +6,7 @@ use weft_proto::id::VolumeId;
 
 use crate::command::NewVolume;
 use crate::command::services::{FillCommand, ServiceCommand};
-use crate::map::services::{Filling, Lease, WrappedKey};
+use crate::map::services::{Filling, Lease, Update, WrappedKey};
 use crate::model::Kind;
 use crate::refusal::conflict;
 use crate::{ClusterState, Command, Refusal, Reply, invalid, names};
@@ -66,6 +66,12 @@ impl ClusterState {
                 Ok(self.reply_to_change(true))
             }
             FillCommand::Finish { volume, writer } => self.finish_filling(volume, writer),
+            FillCommand::BeginUpdate {
+                volume,
+                writer,
+                former,
+            } => self.begin_update(volume, Update { writer, former }),
+            FillCommand::FinishUpdate { volume, writer } => self.finish_update(volume, writer),
         }
     }
 

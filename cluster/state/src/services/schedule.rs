@@ -103,7 +103,7 @@ impl ClusterMap {
             let services = &volume.services;
             matches!(volume.phase, Phase::Serving { .. })
                 && volume.allows(Operation::Schedule)
-                && services.pending_revert().is_none()
+                && !services.is_in_flux()
         };
         for volume in self.volumes.values().filter(is_active) {
             for (every, schedule) in &volume.services.schedules {

@@ -338,7 +338,7 @@ impl ClusterState {
     ) -> Result<Reply, Refusal> {
         let is_known = self.ready_snapshot(volume, id)?.allowed_hosts.contains(&host);
         if allowed {
-            self.check_usable(volume)?;
+            self.check_not_reverting(volume, Operation::Use)?;
             self.check_host(&host)?;
         }
         if allowed && !is_known {
@@ -377,7 +377,20 @@ impl ClusterState {
         if request == 0 {
             return Err(invalid("request", "not 0"));
         }
-        let volume = self.check_usable(id)?;
+        self.check_replaceable(id, snapshot)?;
+        let services = &mut self.volume_mut(id)?.services;
+        services.update = None;
+        services.revert = Some(Revert {
+            snapshot,
+            request,
+            is_done: false,
+        });
+        Ok(self.reply_to_change(true))
+    }
+
+    /// Checks that a volume's contents may be replaced, as by a revert, and that it has `snapshot`.
+    pub(super) fn check_replaceable(&self, id: VolumeId, snapshot: SnapshotId) -> Result<(), Refusal> {
+        let volume = self.check_not_reverting(id, Operation::Use)?;
         self.ready_snapshot(id, snapshot)?;
         let name = &volume.name;
         // A host's page cache would write blocks of the abandoned contents into the restored ones.
@@ -398,12 +411,7 @@ impl ClusterState {
                 "a snapshot of volume {name} is being taken; try again"
             )));
         }
-        self.volume_mut(id)?.services.revert = Some(Revert {
-            snapshot,
-            request,
-            is_done: false,
-        });
-        Ok(self.reply_to_change(true))
+        Ok(())
     }
 
     pub(super) fn confirm_revert(&mut self, id: VolumeId, request: u64) -> Result<Reply, Refusal> {

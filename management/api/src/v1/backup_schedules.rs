@@ -117,6 +117,10 @@ struct NewBackupSchedule {
     repository: Name,
     /// The interval of the backups.
     every_seconds: Interval,
+    /// The time of day and its time zone, such as `02:30 Europe/Berlin`. Default: midnight UTC.
+    at: Option<String>,
+    /// The most that the backups together write to the repository, or 0 for no limit.
+    max_bytes_per_second: Option<Bounded<0, INTEGER_MAX>>,
     retention: RetentionRules,
     /// The interval of their verification, or 0 for never. Default: 30 days.
     verify_every_seconds: Option<Bounded<0, { *BackupSchedule::INTERVAL_SECONDS.end() }>>,
@@ -145,6 +149,13 @@ fn subject<'a>(call: &'a Call, selector: Option<&'a LabelSelector>) -> Result<Ba
 async fn set(call: Call, new: NewBackupSchedule) -> Result<Json<Vec<BackupScheduleInfo>>> {
     let schedule = BackupSchedule {
         every_seconds: new.every_seconds.0,
+        at: new
+            .at
+            .as_deref()
+            .map(str::parse)
+            .transpose()
+            .map_err(|error: String| Failure::invalid(error))?,
+        max_bytes_per_second: new.max_bytes_per_second.map_or(0, |rate| rate.0),
         retention: new.retention.rules(),
         verify_every_seconds: new
             .verify_every_seconds

@@ -12,7 +12,7 @@ use crate::failure::Result;
 use crate::operation::{Call, Operation};
 use crate::paging::Paging;
 use crate::tasks::Task;
-use crate::values::{Bounded, Name};
+use crate::values::{Bounded, INTEGER_MAX, Name};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -51,7 +51,7 @@ pub(super) fn operations() -> Vec<Operation> {
             "POST /repositories/{repository}/restore",
             "restoreBackup",
             &["backup restore"],
-            "Create a volume from a backup, or resume that",
+            "Create a volume from a backup, restore one in place, or resume that",
             restore,
         ),
         Operation::new(
@@ -80,6 +80,7 @@ fn choice<'a>(backup: Option<&'a str>, origin: Option<&'a str>) -> weft_client::
     Ok(Choice {
         source: backup.map(Reference::parse).transpose()?,
         origin,
+        until: None,
     })
 }
 
@@ -141,8 +142,13 @@ with_volume_options!(
         backup: String,
         /// Only backups of this origin, as the list shows it, or of this cluster.
         origin: Option<String>,
-        /// The name of the new volume.
+        /// Take the newest backup up to this time, in seconds since 1970.
+        at: Option<Bounded<0, INTEGER_MAX>>,
+        /// The name of the volume.
         name: Name,
+        /// Restore into the existing volume, which must be detached. Its former contents stay as a snapshot.
+        #[serde(default)]
+        into: bool,
         /// Do not encrypt it, even if the original was encrypted.
         #[serde(default)]
         no_encrypt: bool,
@@ -161,6 +167,12 @@ with_volume_options!(
 async fn restore(call: Call, given: Restore) -> Result<Task> {
     let backups = open(&call).await?;
     let options = given.options()?;
+    let (until, is_in_place) = (given.at.map(|at| at.0), given.into);
+    if is_in_place && (options != VolumeOptions::default() || given.no_filters || given.no_labels) {
+        return Err(Failure::invalid(
+            "with `into` the volume keeps its settings; leave out those of a new volume",
+        ));
+    }
     let backup = given.backup.clone();
     let origin = given.origin.clone();
     let name = given.name.0.clone();
@@ -175,16 +187,21 @@ async fn restore(call: Call, given: Restore) -> Result<Task> {
         ("restore", &given.name.0),
         &(&call["repository"], &given),
         async move |client, progress| {
-            Ok(backups
-                .restore_chosen(
-                    client,
-                    choice(Some(&backup), origin.as_deref())?,
-                    &name,
-                    &options,
-                    how,
-                    progress,
-                )
-                .await?)
+            let choice = Choice {
+                until,
+                ..choice(Some(&backup), origin.as_deref())?
+            };
+            Ok(if is_in_place {
+                backups
+                    .open_backup(choice, progress)
+                    .await?
+                    .restore_into(client, &name, how, progress)
+                    .await?
+            } else {
+                backups
+                    .restore_chosen(client, choice, &name, &options, how, progress)
+                    .await?
+            })
         },
     )
 }

@@ -32,7 +32,7 @@ pub(super) fn operations() -> Vec<Operation> {
             "PUT /volumes/{volume}/image",
             "importVolume",
             &["volume import"],
-            "Create a volume from a raw image, which may be packed",
+            "Create or update a volume from a raw image, which may be packed",
             import,
         ),
         Operation::new(
@@ -74,6 +74,9 @@ with_volume_options!(
         /// Import the bytes as they are, even if they look like another format or an incomplete disk.
         #[serde(default)]
         force: bool,
+        /// Change the existing volume, which must be detached. Its former contents stay as a snapshot.
+        #[serde(default)]
+        update: bool,
     }
 );
 
@@ -124,6 +127,11 @@ impl io::Read for Upload {
 
 async fn import(mut call: Call, new: NewImage) -> Result<Json<Imported>> {
     let volume = new.options()?;
+    if new.update && (volume != VolumeOptions::default() || new.block_bytes.is_some()) {
+        return Err(Failure::invalid(
+            "with `update` the volume keeps its settings; leave out those of a new volume",
+        ));
+    }
     let _slot = transfer_slot()?;
     let (body, bytes) = call.upload.take().expect("the operation is an upload");
     // Without a scratch directory, since an upload must not fill the agent's disk.
@@ -137,7 +145,11 @@ async fn import(mut call: Call, new: NewImage) -> Result<Json<Imported>> {
         options,
         block_bytes: new.block_bytes.as_ref().map(|bytes| bytes.0),
     };
-    let mut imported = image::import(call.client(), &call["volume"], source, &volume, &Log).await?;
+    let mut imported = if new.update {
+        image::update(call.client(), &call["volume"], source, &Log).await?
+    } else {
+        image::import(call.client(), &call["volume"], source, &volume, &Log).await?
+    };
     for warning in &mut imported.warnings {
         *warning = warning.statement_in(&Fields(call.operation.input_schema)).into();
     }

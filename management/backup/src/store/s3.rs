@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{BackoffConfig, ObjectStore as _, ObjectStoreExt as _, PutMode, PutPayload, RetryConfig};
@@ -74,14 +74,14 @@ async fn delete_in(store: &PrefixStore<AmazonS3>, paths: Vec<Path>) -> Result<()
 
 /// Removes line ends around the settings, and refuses what cannot be in a header or an address. The library would panic.
 fn checked(mut builder: AmazonS3Builder) -> Result<AmazonS3Builder> {
-    use AmazonS3ConfigKey::{AccessKeyId, Endpoint, Region, SecretAccessKey, Token};
-    for key in [AccessKeyId, SecretAccessKey, Token, Region, Endpoint] {
+    use AmazonS3ConfigKey::{AccessKeyId, Endpoint, Region, S3Endpoint, SecretAccessKey, Token};
+    for key in [AccessKeyId, SecretAccessKey, Token, Region, Endpoint, S3Endpoint] {
         let Some(value) = builder.get_config_value(&key) else {
             continue;
         };
         let is_allowed = |c: char| match key {
             Region => c.is_ascii_alphanumeric() || "-_.".contains(c),
-            Endpoint => c.is_ascii_alphanumeric() || "-_.:/[]%@".contains(c),
+            Endpoint | S3Endpoint => c.is_ascii_alphanumeric() || "-_.:/[]%@".contains(c),
             _ => !c.is_control(),
         };
         if !value.trim().chars().all(is_allowed) {
@@ -91,6 +91,24 @@ fn checked(mut builder: AmazonS3Builder) -> Result<AmazonS3Builder> {
             )));
         }
         builder = builder.with_config(key, value.trim());
+    }
+    // The library prefers the first.
+    let endpoints = [
+        (S3Endpoint, "AWS_ENDPOINT_URL_S3"),
+        (Endpoint, "AWS_ENDPOINT_URL"),
+    ];
+    let endpoint = endpoints
+        .into_iter()
+        .find_map(|(key, name)| Some((builder.get_config_value(&key)?, name)));
+    if let Some((endpoint, name)) = endpoint {
+        let is_plain = |url: url::Url| url.username().is_empty() && url.password().is_none();
+        let is_url = endpoint.starts_with("http://") || endpoint.starts_with("https://");
+        if !is_url || !endpoint.parse().is_ok_and(is_plain) {
+            return Err(Error::Invalid(message!(
+                "{name} must be https://HOST[:PORT] or http://HOST[:PORT]"
+            )));
+        }
+        builder = builder.with_allow_http(endpoint.starts_with("http://"));
     }
     Ok(builder)
 }
@@ -107,7 +125,7 @@ impl Bucket {
                 base: 4.0,
             },
         };
-        let mut builder = checked(AmazonS3Builder::from_env())?
+        let builder = checked(AmazonS3Builder::from_env())?
             .with_bucket_name(bucket)
             .with_retry(retry);
         // The library would otherwise ask a cloud's metadata address, which a server of one's own does not have.
@@ -120,21 +138,24 @@ impl Bucket {
                  unless it is at Amazon"
             )));
         }
-        if let Some(endpoint) = builder.get_config_value(&AmazonS3ConfigKey::Endpoint) {
-            let is_plain = |url: url::Url| url.username().is_empty() && url.password().is_none();
-            let is_url = endpoint.starts_with("http://") || endpoint.starts_with("https://");
-            if !is_url || !endpoint.parse().is_ok_and(is_plain) {
-                return Err(Error::Invalid(message!(
-                    "AWS_ENDPOINT_URL must be https://HOST[:PORT] or http://HOST[:PORT]"
-                )));
-            }
-            builder = builder.with_allow_http(endpoint.starts_with("http://"));
-        }
         Self::new(builder, prefix)
     }
 
     fn new(builder: AmazonS3Builder, prefix: Path) -> Result<Self> {
-        let single_deletes = builder.clone().with_disable_bulk_delete(true).build()?;
+        // Object Lock requires a checksum. This one is computed for the signature anyway.
+        let builder = builder.with_checksum_algorithm(Checksum::SHA256);
+        let single_deletes = match builder.clone().with_disable_bulk_delete(true).build() {
+            Err(object_store::Error::Generic {
+                store: "HTTP client",
+                source,
+            }) => {
+                let cause = source.source().map_or(source.to_string(), ToString::to_string);
+                return Err(Error::Refused(message!(
+                    "cannot prepare connections to S3: {cause}; check that the package ca-certificates is installed"
+                )));
+            }
+            built => built?,
+        };
         Ok(Self {
             store: PrefixStore::new(builder.build()?, prefix.clone()),
             single_deletes: PrefixStore::new(single_deletes, prefix),
@@ -313,6 +334,13 @@ mod tests {
             );
             let reply = format!("HTTP/1.1 {status} X\r\n{headers}\r\n\r\n{body}");
             client.get_mut().write_all(reply.as_bytes()).unwrap();
+            let has_checksum = head
+                .iter()
+                .any(|line| line.starts_with("x-amz-checksum-sha256: "));
+            assert!(
+                has_checksum || !head[0].starts_with("PUT"),
+                "Object Lock refuses {head:?}"
+            );
             head[0].split(' ').next().unwrap().to_owned()
         };
         let server = std::thread::spawn(move || replies.iter().map(respond).collect());
@@ -373,6 +401,37 @@ mod tests {
             server.join().unwrap(),
             ["POST", "DELETE", "DELETE", "DELETE", "DELETE"]
         );
+    }
+
+    #[tokio::test]
+    async fn credentials_that_cannot_delete_create_a_repository_and_give_a_lock_back() {
+        let denied = (403, "AccessDenied");
+        let replies = vec![
+            (200, ""),
+            (412, "PreconditionFailed"),
+            (200, "\x01"),
+            denied,
+            denied,
+            (200, ""),
+        ];
+        let (bucket, server) = scripted(replies.leak());
+        let store = crate::store::Store::S3(bucket.into());
+        let location = "s3://b/p".parse().unwrap();
+        store
+            .check_conditional_writes(&location, "probe".into())
+            .await
+            .unwrap();
+        store.withdraw(&"lock".into()).await.unwrap();
+        assert_eq!(server.join().unwrap()[3..], ["DELETE", "DELETE", "PUT"]);
+    }
+
+    #[test]
+    fn both_variables_for_the_endpoint_are_checked() {
+        for endpoint in ["host:9000", "http://user:secret@host", "http://a b"] {
+            let builder = AmazonS3Builder::new().with_endpoint("https://host");
+            let error = checked(builder.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint)).unwrap_err();
+            weft_message::assert_says!(error, "^AWS_ENDPOINT_URL_S3 ");
+        }
     }
 
     #[test]

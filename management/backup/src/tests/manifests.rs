@@ -129,7 +129,7 @@ async fn a_restore_skips_damaged_and_unreadable_objects_but_not_a_repository_tha
     std::os::unix::fs::symlink("/proc/self/mem", page).unwrap();
     let sink = Lenient::default();
     repository.restore_from(&manifest, &sink, 0).await.unwrap();
-    assert_eq!(sink.volume.restored.take(), [(1, 1), (1500, 3)].into());
+    assert_eq!(sink.volume.restored.take(), [(1, 1), (2, 0), (1500, 3)].into());
     let mut skipped = sink.skipped.take();
     skipped.sort_by_key(|range| range.start);
     assert_eq!(skipped, [2..3, 2048..CHUNKS]);

@@ -121,6 +121,7 @@ async fn a_backup_expires_only_under_a_schedule_that_may_have_taken_it() {
                 ..Retention::default()
             },
             verify_every_seconds: 0,
+            ..BackupSchedule::default()
         };
         serde_json::from_value(serde_json::json!({ format!("pool:{keep}"): schedule })).unwrap()
     };

@@ -42,6 +42,8 @@ pub struct Choice<'a> {
     pub source: Option<Reference<'a>>,
     /// As `weft backup list` shows it, or only its cluster.
     pub origin: Option<&'a str>,
+    /// Only the backups of snapshots that were taken up to this time, in seconds since 1970.
+    pub until: Option<u64>,
 }
 
 impl Choice<'_> {
@@ -82,6 +84,17 @@ impl Choice<'_> {
             found.retain(|entry| volumes.contains(&entry.volume_uuid()));
             if found.is_empty() {
                 return Err(missing(format!("with the origin {origin}")));
+            }
+        }
+        if let Some(until) = self.until {
+            found.retain(|entry| {
+                entry
+                    .manifest
+                    .as_ref()
+                    .is_some_and(|manifest| manifest.description.created_at <= until)
+            });
+            if found.is_empty() {
+                return Err(missing("that is as old as that".to_owned()));
             }
         }
         Ok(found)
@@ -135,7 +148,13 @@ impl<'a> Selection<'a> {
             keep: keep.try_into().unwrap_or(u32::MAX),
             ..Retention::default()
         });
-        Self::with_retention(Choice { source, origin: None }, retention)
+        Self::with_retention(
+            Choice {
+                source,
+                ..Choice::default()
+            },
+            retention,
+        )
     }
 
     /// Does [`Self::new`] with any rules. An empty retention selects all backups of the volume.

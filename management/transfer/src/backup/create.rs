@@ -2,19 +2,20 @@
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::ops::Range;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use weft_backup::{BackupName, CHUNK_BYTES, Description, Entry, Manifest, Origin, Repository, Source};
+use weft_backup::{BackupName, Description, Entry, Manifest, Origin, Repository, Source};
 use weft_client::{ByteRange, Client, Contents, Error, Reference, Result, SnapshotReader, validate};
 use weft_message::{Reason, message};
 use weft_proto::id::SnapshotId;
-use weft_state::ClusterMap;
-use weft_state::Scope;
 use weft_state::map::Volume;
 use weft_state::services::{BackupRules, Purpose, Snapshot};
+use weft_state::{ClusterMap, Feature, Scope};
 
+use super::cut::cuts;
 use super::rollback::forgotten_snapshot;
 use super::{BackupInfo, Backups, of_repository, of_volume};
+use crate::pacer::Pacer;
 use crate::{Observer, unless_interrupted};
 
 /// How long a failed backup tries to tidy a repository, which may be the cause of its failure.
@@ -92,6 +93,14 @@ pub(super) struct Job<'a> {
     started: RefCell<Option<(String, BackupName)>>,
     /// The backups under the volume's name, if they have been listed.
     listed: Cell<Option<Vec<Entry>>>,
+    may_patch: bool,
+    /// What limits the writes to the repository, and their bytes per second.
+    pub(super) limit: Option<(&'a Pacer, u64)>,
+}
+
+/// Returns what the names of the snapshots for `repository` begin with.
+pub(super) fn prefix_of(repository: &Repository) -> String {
+    format!("backup-{}-", repository.short_id())
 }
 
 impl<'a> Job<'a> {
@@ -118,7 +127,9 @@ impl<'a> Job<'a> {
                 rules,
             }),
             observer,
-            prefix: format!("backup-{}-", repository.short_id()),
+            prefix: prefix_of(repository),
+            may_patch: map.supports(Feature::BlockIncrements),
+            limit: None,
             started: RefCell::default(),
             listed: Cell::default(),
         }
@@ -219,57 +230,62 @@ impl<'a> Job<'a> {
                     .iter()
                     .all(|other| !other.is_complete || other.name != entry.name)
         });
-        let needed = [parent, interrupted.map(|(id, _)| id)];
+        let begun = interrupted.map(|(id, _)| id);
+        let cut = if is_scheduled {
+            self.hold_cut(parent.max(begun)).await?
+        } else {
+            None
+        };
+        let needed = [parent, begun, cut.as_ref().map(|(id, _)| *id)];
         let was_unused = |id| {
-            self.volume
-                .services
-                .snapshots
-                .get(&id)
-                .is_some_and(|own| own.holds.is_empty())
+            let known = self.volume.services.snapshots.get(&id);
+            // A cut that is newer than all backups belongs to the schedule.
+            known.is_some_and(|own| {
+                own.holds.is_empty() && (is_scheduled || own.group.is_none() || Some(id) < parent)
+            })
         };
         self.retire(|id, _| was_unused(id) && !needed.contains(&Some(id)))
             .await;
-        let (snapshot, manifest) = match interrupted {
-            Some((id, entry)) => self.resume(id, entry, name.is_some(), full).await?,
-            None => self.store_new(name, full).await?,
+        let mut stored = None;
+        if let Some((id, entry)) = interrupted {
+            self.observer.note(&format!(
+                "resuming backup {}, of the time when it began",
+                entry.name
+            ));
+            let manifest = self.store(id, entry.name.name.clone(), full).await?;
+            let is_cut = self.volume.services.snapshots[&id].group.is_some();
+            if cut.is_none() && (name.is_some() || is_cut || !self.reader.has_changed_since(id).await?) {
+                stored = Some((id, manifest));
+            } else {
+                self.observer
+                    .note("the volume has changed since then, so another backup follows");
+            }
+        }
+        let (snapshot, manifest) = match (stored, cut) {
+            (Some(stored), _) => stored,
+            (None, Some((id, time))) => (id, self.store(id, time, full).await?),
+            (None, None) => self.store_new(name, full).await?,
         };
         self.retire(|id, _| id < snapshot).await;
         Ok(manifest)
     }
 
-    async fn resume(
-        &self,
-        id: SnapshotId,
-        entry: &Entry,
-        is_named: bool,
-        full: bool,
-    ) -> Result<(SnapshotId, Manifest)> {
-        self.observer.note(&format!(
-            "resuming backup {}, of the time when it began",
-            entry.name
-        ));
-        let manifest = self.store(id, entry.name.name.clone(), full).await?;
-        if is_named || !self.reader.has_changed_since(id).await? {
-            return Ok((id, manifest));
-        }
-        self.observer
-            .note("the volume has changed since then, so another backup follows");
-        self.store_new(None, false).await
+    /// Holds the newest snapshot after `known` that the runner has taken together with other volumes, and returns it with its
+    /// time.
+    async fn hold_cut(&self, known: Option<SnapshotId>) -> Result<Option<(SnapshotId, String)>> {
+        let volume = self.reader.volume().await?;
+        let Some((id, cut)) = cuts(&volume, &self.prefix)
+            .next_back()
+            .filter(|(id, _)| Some(*id) > known)
+        else {
+            return Ok(None);
+        };
+        self.reader.open(id).await?;
+        Ok(Some((id, cut.name[self.prefix.len()..].to_owned())))
     }
 
     async fn store_new(&self, name: Option<String>, full: bool) -> Result<(SnapshotId, Manifest)> {
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "it only tells the names of one second apart"
-        )]
-        let nanoseconds = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default()
-            .subsec_nanos();
-        let now = UNIX_EPOCH + Duration::new(self.client.cluster_time().await?, nanoseconds);
-        let time = humantime::format_rfc3339_millis(now)
-            .to_string()
-            .replace(['-', ':'], "");
+        let time = crate::time_for_names(self.client).await?;
         let snapshot = format!("{}{time}", self.prefix);
         let backup = BackupName {
             volume: self.volume.name.clone(),
@@ -413,14 +429,26 @@ impl Source for HeldSnapshot<'_> {
         Ok((ranges.collect(), next))
     }
 
-    async fn read(&self, offset: u64) -> weft_backup::Result<Vec<u8>> {
-        self.contents
-            .read(ByteRange {
-                offset,
-                length: CHUNK_BYTES,
-            })
-            .await
-            .map_err(of_volume)
+    fn may_patch(&self) -> bool {
+        self.job.may_patch
+    }
+
+    async fn read(&self, ranges: &[Range<u64>]) -> weft_backup::Result<Vec<u8>> {
+        let ranges = Vec::from_iter(ranges.iter().map(|range| ByteRange {
+            offset: range.start,
+            length: range.end - range.start,
+        }));
+        match ranges[..] {
+            [range] => self.contents.read(range).await,
+            _ => self.contents.read_scattered(&ranges).await,
+        }
+        .map_err(of_volume)
+    }
+
+    async fn pace(&self, bytes: u64) {
+        if let Some((pacer, bytes_per_second)) = self.job.limit {
+            pacer.wait(bytes, bytes_per_second).await;
+        }
     }
 
     fn progress(&self, offset: u64) {

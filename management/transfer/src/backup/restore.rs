@@ -15,6 +15,7 @@ use weft_state::settings::Derivation;
 use weft_state::{ClusterMap, Scope};
 
 use super::{Backups, Choice, of_repository, of_volume};
+use crate::update::Updated;
 use crate::{Observer, unless_interrupted};
 
 /// A volume that was restored.
@@ -29,6 +30,9 @@ pub struct Restored {
     /// The ranges that are damaged in the backup, and read as zeroes. Only [`RestoreOptions::skip_damaged`] leaves any.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<ByteRange>,
+    /// What has changed, if an existing volume was restored in place.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub update: Option<Updated>,
 }
 
 /// How a backup is restored.
@@ -74,7 +78,7 @@ impl Sink for NewVolume<'_> {
 }
 
 /// Sorts ranges that do not overlap, and joins neighbours.
-fn joined(mut ranges: Vec<Range<u64>>) -> Vec<ByteRange> {
+pub(super) fn joined(mut ranges: Vec<Range<u64>>) -> Vec<ByteRange> {
     ranges.sort_by_key(|range| range.start);
     let runs = ranges.chunk_by(|before, after| before.end == after.start);
     runs.map(|run| ByteRange {
@@ -95,7 +99,7 @@ async fn newer_under_other_name(repository: &Repository, backup: &Description) -
 }
 
 /// Returns the newest of the chosen backups.
-async fn newest(repository: &Repository, choice: Choice<'_>) -> Result<Manifest> {
+pub(super) async fn newest(repository: &Repository, choice: Choice<'_>) -> Result<Manifest> {
     let source = choice
         .source
         .ok_or_else(|| Error::invalid("name the volume or the backup to restore"))?;
@@ -176,7 +180,7 @@ impl Backups {
     ) -> Result<Restored> {
         let choice = Choice {
             source: Some(Reference::parse(source)?),
-            origin: None,
+            ..Choice::default()
         };
         let how = RestoreOptions {
             no_encrypt,
@@ -204,13 +208,14 @@ impl Backups {
         let map = client.map_with(name).await?;
         if map.volume_named(name).is_some() {
             return refused(
-                message!("volume {name} exists; a restore creates a new volume, so choose another name")
+                message!("volume {name} exists; choose another name, or restore in place with --into")
                     .because(Reason::NameTaken {
                         name: name.to_owned(),
                     }),
             );
         }
-        let wants_newest = choice.source.is_some_and(|source| source.snapshot.is_none());
+        let wants_newest =
+            choice.until.is_none() && choice.source.is_some_and(|source| source.snapshot.is_none());
         let newer = async { Ok(newer_under_other_name(&repository, backup).await) };
         if wants_newest && let Some(newer) = unless_interrupted(observer, newer).await? {
             observer.note(&format!(
@@ -315,6 +320,7 @@ impl Backups {
             bytes: spec.size_bytes(),
             backup: backup.name.to_string(),
             skipped: joined(sink.skipped.take()),
+            update: None,
         })
     }
 }

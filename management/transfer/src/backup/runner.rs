@@ -1,7 +1,7 @@
 //! Decides when the runner of a repository backs up, prunes and verifies. The schedules and their results are in the cluster
 //! map, so another node goes on where this one has stopped.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -10,8 +10,8 @@ use weft_client::{Client, Result};
 use weft_proto::id::{NodeId, VolumeId};
 use weft_state::ClusterMap;
 
-use super::Backups;
 use super::scheduled::{Assignment, RESPONSE_MAX, Work};
+use super::{Backups, cut};
 
 /// Backups that run at once.
 const BACKUPS_MAX: usize = 4;
@@ -19,6 +19,9 @@ const BACKUPS_MAX: usize = 4;
 /// The pause after a failure doubles within this range.
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(5);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(600);
+
+/// Once the pause between attempts at a cut has grown to this, after a failover's time, the volumes no longer wait for it.
+const CUT_PATIENCE: Duration = Duration::from_secs(20);
 
 /// Backups wait this long for a prune, which waits for the running ones. After that one long backup stops no others.
 const PRUNE_WAIT_MAX: Duration = Duration::from_secs(600);
@@ -29,6 +32,8 @@ const PRUNE_PAUSE_FACTOR: u32 = 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Task {
     Open,
+    /// The cut of the group that begins with this volume.
+    Cut(VolumeId),
     Backup(VolumeId),
     Prune,
     Verify,
@@ -62,6 +67,8 @@ pub async fn run_schedules(
     let mut runner = Runner {
         assignment: Rc::new(Assignment {
             found_at_start: Default::default(),
+            pacer: Default::default(),
+            is_append_only: Default::default(),
             client,
             node,
             name: name.to_owned(),
@@ -131,7 +138,7 @@ impl Runner<'_> {
                 self.unpruned.clear();
                 self.is_prune_due = !has_succeeded;
             }
-            Task::Open | Task::Verify => {}
+            Task::Open | Task::Cut(_) | Task::Verify => {}
         }
     }
 
@@ -152,14 +159,12 @@ impl Runner<'_> {
         let wants_prune = self.is_prune_due && self.may_start(Task::Prune);
         let mut backups =
             Vec::from_iter(self.assignment.volumes(map).filter(|(volume, schedule, status)| {
-                let every = schedule.every_seconds;
                 let awaits_prune = wants_prune
                     && self
                         .unpruned
                         .get(&volume.id)
                         .is_some_and(|at| at.elapsed() < PRUNE_WAIT_MAX);
-                // Not `<`: a clock that ran ahead must not stop the schedule once it is corrected.
-                status.last_at.is_none_or(|at| at / every != now / every)
+                status.last_at.is_none_or(|at| !schedule.is_current(at, now))
                     && self.may_start(Task::Backup(volume.id))
                     && !awaits_prune
             }));
@@ -209,8 +214,8 @@ impl Runner<'_> {
             .min();
         self.poll_interval = Duration::from_secs(shortest.map_or(1, |every| every / 60).clamp(1, 10));
         self.pauses
-            .retain(|task, _| !matches!(task, Task::Backup(volume) if !map.volumes.contains_key(volume)));
-        let (due, waiting) = self.due(&map, now);
+            .retain(|task, _| !matches!(task, Task::Backup(volume) | Task::Cut(volume) if !map.volumes.contains_key(volume)));
+        let (mut due, mut waiting) = self.due(&map, now);
         // Opening the repository again tells a long task from a task that hangs.
         let may_hang = !self.running.is_empty() && self.opened_at.elapsed() >= RESPONSE_MAX;
         let is_needed = !due.is_empty() || may_hang || status.error.is_some() || status.id.is_none();
@@ -226,6 +231,11 @@ impl Runner<'_> {
             map,
             now,
         });
+        if due.iter().any(|task| matches!(task, Task::Backup(_))) {
+            let uncut = self.cut(&work).await;
+            due.retain(|task| !matches!(task, Task::Backup(volume) if uncut.contains(volume)));
+            waiting.retain(|volume| !uncut.contains(volume));
+        }
         self.waiting = waiting
             .into_iter()
             .rev()
@@ -237,6 +247,45 @@ impl Runner<'_> {
         Ok(())
     }
 
+    /// Takes the cuts that are due, and returns the volumes that have to wait for theirs.
+    async fn cut(&mut self, work: &Work) -> HashSet<VolumeId> {
+        let mut uncut = HashSet::new();
+        for group in work.uncut_groups() {
+            let task = Task::Cut(group[0].id);
+            let is_patient = self
+                .pauses
+                .get(&task)
+                .is_none_or(|(_, pause)| *pause < CUT_PATIENCE);
+            if !self.may_start(task) {
+                uncut.extend(group.iter().filter(|_| is_patient).map(|volume| volume.id));
+                continue;
+            }
+            // A cut holds the writes of all its volumes, so it must not wait for one that is not served.
+            let (ready, others): (Vec<_>, Vec<_>) =
+                group.iter().copied().partition(|volume| cut::is_ready(volume));
+            let is_cut = ready.len() > 1 && (others.is_empty() || !is_patient) && {
+                let result = work.cut(&ready).await;
+                let repository = &work.assignment.name;
+                result
+                    .inspect_err(|error| {
+                        tracing::warn!(
+                            repository,
+                            "the volumes of a schedule were not cut together: {error}"
+                        )
+                    })
+                    .is_ok()
+            };
+            self.end(task, Instant::now(), is_cut);
+            uncut.extend(
+                group
+                    .iter()
+                    .filter(|_| is_patient && !is_cut)
+                    .map(|volume| volume.id),
+            );
+        }
+        uncut
+    }
+
     fn start(&mut self, task: Task, work: Rc<Work>) {
         let is_verified = !self.pauses.contains_key(&Task::Verify);
         let handle = self.tasks.spawn_local(async move {
@@ -244,7 +293,7 @@ impl Runner<'_> {
                 Task::Backup(volume) => work.back_up(volume).await,
                 Task::Prune => work.prune(is_verified).await,
                 Task::Verify => work.verify(work.now).await,
-                Task::Open => unreachable!("the runner opens the repository itself"),
+                Task::Open | Task::Cut(_) => unreachable!("the runner does that itself"),
             };
             let repository = &work.assignment.name;
             result

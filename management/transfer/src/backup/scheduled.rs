@@ -1,6 +1,6 @@
 //! The work of a repository's runner. Each step records its outcome in the cluster.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -15,6 +15,7 @@ use weft_state::services::{BackupOutcome, BackupSchedule, BackupStatus, Reposito
 use super::create::Job;
 use super::{Backups, Expected, of_repository};
 use crate::Log;
+use crate::pacer::Pacer;
 
 /// A repository's name, and the node that runs its schedules.
 pub(super) struct Assignment {
@@ -23,6 +24,10 @@ pub(super) struct Assignment {
     pub(super) name: String,
     /// Each volume's newest backup when the runner began, by the volume's UUID, until the volume has been compared with it.
     pub(super) found_at_start: OnceCell<RefCell<BTreeMap<[u8; 16], Entry>>>,
+    /// Shared by all backups to the repository.
+    pub(super) pacer: Pacer,
+    /// Whether the configuration says that the repository cannot be pruned.
+    pub(super) is_append_only: Cell<bool>,
 }
 
 /// A repository that takes longer to open is reported as hanging. Opening reads one small file. Guessed.
@@ -61,12 +66,12 @@ impl Assignment {
     ) -> Result<Repository> {
         let open = async {
             let expected = status.id.clone().map_or(Expected::Nothing, Expected::Id);
-            Backups {
+            let backups = Backups {
                 expected,
                 ..configured()?
-            }
-            .open_or_create()
-            .await
+            };
+            self.is_append_only.set(backups.is_append_only);
+            backups.open_or_create().await
         };
         let mut open = std::pin::pin!(open);
         let in_time = tokio::time::timeout(RESPONSE_MAX, &mut open).await;
@@ -145,7 +150,9 @@ impl Work {
     async fn store(&self, volume: &Volume) -> Result<Manifest> {
         let Assignment { client, name, .. } = &*self.assignment;
         let rules = self.map.backup_rules(volume, name);
-        let job = Job::new(client, &self.repository, &self.map, volume, rules, &Log);
+        let mut job = Job::new(client, &self.repository, &self.map, volume, rules, &Log);
+        let schedule = self.map.backup_schedules(volume).get(name).copied();
+        job.limit = schedule.map(|schedule| (&self.assignment.pacer, schedule.max_bytes_per_second));
         // A rollback restarts the runner, and may have undone a rename.
         let list_all = async || {
             let mut all = self.repository.list(None).await.map_err(of_repository)?;
@@ -166,6 +173,12 @@ impl Work {
     /// Applies to each scheduled backup the retention under which it was taken. With `reports_damage` it also records which of the
     /// remaining ones are damaged, which ends the warning after a repair.
     pub(super) async fn prune(&self, reports_damage: bool) -> Result<()> {
+        if self.assignment.is_append_only.get() {
+            return self
+                .assignment
+                .record(BackupOutcome::Pruned { error: None })
+                .await;
+        }
         let mut outcomes = Vec::new();
         let pruning = self.repository.expire(
             |entries| {

@@ -16,6 +16,7 @@ use weft_state::services::replication::{Cycle, Group, ReplicationCommand};
 
 use super::Link;
 use super::window::BATCHES_MAX;
+use crate::pacer::Pacer;
 
 /// The interval at which the progress is committed. An interrupted cycle repeats about this much work.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
@@ -110,7 +111,7 @@ pub(super) struct Transfer<'a> {
     members: Vec<Member>,
     writer: u64,
     /// When the limit on bandwidth allows the next read.
-    next_read_at: Cell<Instant>,
+    pacer: Pacer,
     /// The source has replied that it cannot read the target.
     pub(super) is_unreadable: Cell<bool>,
 }
@@ -122,7 +123,7 @@ impl<'a> Transfer<'a> {
             group,
             members,
             writer,
-            next_read_at: Cell::new(Instant::now()),
+            pacer: Pacer::default(),
             is_unreadable: Cell::new(false),
         }
     }
@@ -271,7 +272,9 @@ impl<'a> Transfer<'a> {
             member.replica.write_replica(self.writer, zeroes, false).await?;
         }
         if bytes > 0 {
-            self.pace(bytes).await;
+            self.pacer
+                .wait(bytes, self.group.plan().max_bytes_per_second)
+                .await;
             let slot = self.link.window.slot().await;
             let extents = member.source.read_point(member.cycle.target, batch.data).await;
             let extents = extents.map_err(|error| self.of_source(member, &error))?;
@@ -286,16 +289,5 @@ impl<'a> Transfer<'a> {
             slot.complete(is_large);
         }
         Ok((batch.done_offset, bytes))
-    }
-
-    /// Waits until the group's limit allows a read of `bytes`.
-    async fn pace(&self, bytes: u64) {
-        let limit = self.group.plan().max_bytes_per_second;
-        if limit > 0 {
-            let at = self.next_read_at.get().max(Instant::now());
-            self.next_read_at
-                .set(at + Duration::from_secs_f64(bytes as f64 / limit as f64));
-            tokio::time::sleep_until(at).await;
-        }
     }
 }

@@ -9,11 +9,11 @@ use std::time::Duration;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
-use weft_block::{BlockError, Device, Durability};
+use weft_block::{BlockError, Device, Durability, Io};
 use weft_common::data_thread::DataThread;
 use weft_encryption::VolumeKey;
 use weft_metadata::access::Origin;
-use weft_proto::contents::checksum;
+use weft_proto::contents::{checksum, is_zero};
 use weft_proto::dedup::{CONTENTS_MAX, FINGERPRINTS_MAX};
 use weft_proto::filter::FilterSpec;
 use weft_proto::grpc::admin::data_server::Data;
@@ -60,7 +60,7 @@ pub(super) struct DataService {
     config: LiveConfig,
     calls: Arc<Semaphore>,
     point_calls: Arc<Semaphore>,
-    replica_writes: Arc<replication::WritesInFlight>,
+    writes: Arc<replication::WritesInFlight>,
 }
 
 impl DataService {
@@ -71,7 +71,7 @@ impl DataService {
             config,
             calls: Arc::new(Semaphore::new(CALLS_MAX)),
             point_calls: Arc::new(Semaphore::new(replication::POINT_CALLS_MAX)),
-            replica_writes: Arc::default(),
+            writes: Arc::default(),
         }
     }
 
@@ -407,6 +407,7 @@ impl Data for DataService {
             );
             return Err(Status::unavailable("the data has arrived damaged"));
         }
+        let in_flight = Arc::clone(&self.writes);
         let write = move |shard: &Shard, engine: Engine, volume: &Volume| {
             check_readable(&engine, volume)?;
             if !volume.services.kind().allows(Operation::Write) {
@@ -423,21 +424,30 @@ impl Data for DataService {
                 )));
             }
             // This agent's map may lag. A writer that was replaced learns of that from its lease.
-            if volume.services.filling.as_ref().map(|filling| filling.writer)
-                != Some(request.writer).filter(|writer| *writer != 0)
+            // The write of a replaced writer could land on a block after its comparison.
+            if volume.services.writer() != Some(request.writer).filter(|writer| *writer != 0)
+                || in_flight.has_other_writer(volume.id, request.writer)
             {
                 return Err(Status::unavailable(format!(
                     "volume {} has another writer",
                     volume.name
                 )));
             }
-            engine
-                .check_room_for_copy()
-                .map_err(|error| Status::failed_precondition(error.to_string()))?;
             let device = live_device(shard, &engine, volume)?;
-            let written = device.write(range.start, &[request.data.into()], Durability::Durable);
+            let written = if range.count == 0 {
+                Io::ready(Ok(()))
+            } else if volume.services.update.is_some() && is_zero(&request.data) {
+                device.write_zeroes(range, true, Durability::Durable)
+            } else {
+                engine
+                    .check_room_for_copy()
+                    .map_err(|error| Status::failed_precondition(error.to_string()))?;
+                device.write(range.start, &[request.data.into()], Durability::Durable)
+            };
+            let running = in_flight.begin(volume.id, request.writer);
             Ok(async move {
                 written.await.map_err(of_block_error)?;
+                drop(running);
                 engine
                     .account_for_copy()
                     .await

@@ -180,6 +180,7 @@ pub(super) fn configured(repository: &RepositoryConfig) -> Result<Backups, Error
             location: repository.location.parse()?,
             keys: keys.transpose()?.unwrap_or_default(),
             no_encrypt: repository.no_encrypt,
+            is_append_only: repository.append_only,
             expected: Default::default(),
         })
     };

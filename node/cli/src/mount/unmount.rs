@@ -52,6 +52,12 @@ impl Session {
             connection,
         } = &args;
         let (host, _lock) = connection.locked_host()?;
+        if weft_host::view::is_at(directory) {
+            mounts::unmount(directory)?;
+            let text = format!("volume {name} is unmounted from {}\n", directory.display());
+            self.output.one(&json!({ "volume": name }), |_| text.clone());
+            return Ok(());
+        }
         let local = &self.local_name(&host, name, directory).await?;
         check_not_mapped(local)?;
         let saved = persistent::load(local)?;

@@ -38,10 +38,13 @@ pub struct RepositoryConfig {
     /// Create a repository in S3 although it has no `key_file`.
     #[serde(default, skip_serializing_if = "super::is_default")]
     pub no_encrypt: bool,
+    /// The agents cannot delete in the repository, so schedules do not prune it.
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub append_only: bool,
 }
 
 impl RepositoryConfig {
-    pub(super) const KEYS: &[&str] = &["name", "location", "key_file", "no_encrypt"];
+    pub(super) const KEYS: &[&str] = &["name", "location", "key_file", "no_encrypt", "append_only"];
 }
 
 impl ApiConfig {

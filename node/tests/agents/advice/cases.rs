@@ -295,6 +295,7 @@ fn miss_a_backup(world: &mut World) {
             ..Retention::default()
         },
         verify_every_seconds: 0,
+        ..BackupSchedule::default()
     };
     world.apply(BackupCommand::Set {
         scope: BackupScope::Volume(VOLUME),

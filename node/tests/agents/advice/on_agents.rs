@@ -160,6 +160,7 @@ fn with_repository(directory: &Path, location: &Path) -> Agents {
     let mut agents = agents(directory, 0, 128);
     let repository = RepositoryConfig {
         no_encrypt: false,
+        append_only: false,
         name: "nas".into(),
         location: location.display().to_string(),
         key_file: None,

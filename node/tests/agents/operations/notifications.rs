@@ -170,6 +170,7 @@ fn a_reload_adds_a_repository_and_names_what_needs_a_restart() {
             location: directory.path().join("nas").display().to_string(),
             key_file: None,
             no_encrypt: false,
+            append_only: false,
         });
     std::fs::write(&file, "[api").unwrap();
     expect(&agents, &reload, 1, "keeps its configuration");

@@ -130,6 +130,7 @@ fn scheduled_backups_of_a_secure_cluster_survive_their_runner_and_report_a_missi
     let mut agents = agents(directory.path(), 0, 128);
     let repository = RepositoryConfig {
         no_encrypt: false,
+        append_only: false,
         name: "nas".into(),
         location: location.display().to_string(),
         key_file: None,

@@ -32,6 +32,16 @@ impl BackupRules {
         self.0.keys().eq(other.0.keys())
     }
 
+    /// Returns the names of the schedules that other volumes may have too, as far as those names begin with `prefix`.
+    #[must_use]
+    pub fn shared_by(&self, prefix: &str) -> Vec<String> {
+        let names = self
+            .0
+            .keys()
+            .filter(|name| *name != OWN && name.starts_with(prefix));
+        names.cloned().collect()
+    }
+
     /// Returns the longest interval among the schedules, in seconds.
     #[must_use]
     pub fn longest_interval(&self) -> u64 {

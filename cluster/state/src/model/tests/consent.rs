@@ -48,6 +48,7 @@ fn keeping(keep: u32) -> BackupSchedule {
             ..Retention::default()
         },
         verify_every_seconds: 0,
+        ..BackupSchedule::default()
     }
 }
 

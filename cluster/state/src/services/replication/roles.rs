@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use weft_message::{Message, message};
 use weft_proto::id::VolumeId;
 
-use super::BYTES_PER_SECOND;
+use super::check_bandwidth;
 use super::group::Group;
 use super::points::{check_interval, check_point_id};
 use crate::command::history::VolumeHealth;
@@ -110,13 +110,10 @@ impl ClusterState {
             }
         }
         change.every_seconds.into_iter().try_for_each(check_interval)?;
-        if let Some(rate) = change.max_bytes_per_second
-            && rate > 0
-            && !BYTES_PER_SECOND.contains(&rate)
-        {
-            let reason = format!("{rate} is not from 1 MiB to 1 TiB per second, or 0 for none");
-            return Err(invalid("bandwidth limit", &reason));
-        }
+        change
+            .max_bytes_per_second
+            .into_iter()
+            .try_for_each(check_bandwidth)?;
         if group.is_primary() && (change.every_seconds.is_some() || change.is_paused == Some(true)) {
             return Err(conflict(format!(
                 "this site has the primary of {name}, and the other site runs the cycles; run the command there"
@@ -385,9 +382,9 @@ fn check_demotion(group: &Group<'_>, term: u64) -> Result<(), Refusal> {
                  `weft volume detach {name} --host {host}`"
             )));
         }
-        if withdrawal.is_some() || services.pending_revert().is_some() {
+        if withdrawal.is_some() || services.is_in_flux() {
             return Err(busy(format!(
-                "volume {name} is still being detached or reverted; try again when the volume serves"
+                "volume {name} is still being detached, reverted or updated; try again when the volume serves"
             )));
         }
     }

@@ -644,6 +644,7 @@ fn a_promoted_volume_misses_the_backups_of_its_source() {
             ..Retention::default()
         },
         verify_every_seconds: 0,
+        ..BackupSchedule::default()
     };
     set(&mut sites, A, Some(schedule));
     sites.demote(A);

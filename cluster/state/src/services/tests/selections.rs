@@ -92,6 +92,7 @@ fn a_label_cannot_shorten_the_backups_of_its_pool() {
             ..Retention::default()
         },
         verify_every_seconds: 0,
+        ..BackupSchedule::default()
     };
     let repository = "offsite".to_owned();
     let of_pool = BackupCommand::Set {
@@ -130,6 +131,7 @@ fn a_volume_keeps_the_retention_of_a_selector_that_it_has_left() {
                     ..Retention::default()
                 },
                 verify_every_seconds: 0,
+                ..BackupSchedule::default()
             }),
         })
     };

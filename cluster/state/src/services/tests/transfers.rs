@@ -216,6 +216,7 @@ fn a_repository_moves_to_the_next_node_that_has_it() {
         every_seconds: 10,
         retention: Retention::default(),
         verify_every_seconds: 0,
+        ..BackupSchedule::default()
     };
     led.cluster.refuses(set(Some(schedule)), "--keep");
     schedule.retention.keep = 1;
@@ -278,4 +279,37 @@ fn a_repository_moves_to_the_next_node_that_has_it() {
         None,
         "an administrator has asked for it"
     );
+}
+
+#[test]
+fn a_half_updated_volume_gets_neither_hosts_nor_snapshots() {
+    let (mut led, volume) = led();
+    let cluster = &mut led.cluster;
+    let former = cluster.snapshot(volume, "s");
+    let begin = |writer| FillCommand::BeginUpdate {
+        volume,
+        writer,
+        former,
+    };
+    let finish = |writer| FillCommand::FinishUpdate { volume, writer };
+    let snapshot = C::CreateSnapshot(crate::services::NewSnapshot {
+        name: "t".into(),
+        volumes: [(volume, [9; 16])].into(),
+        at: 1,
+        schedule: None,
+    });
+    let attach = Command::AllowHost {
+        volume,
+        host: host(),
+        shared: None,
+    };
+    cluster.accept(begin(1).into());
+    cluster.accept(begin(2).into());
+    cluster.refuses(finish(1), "taken volume a over");
+    cluster.refuses(snapshot, "revert a@s");
+    cluster.refuses(attach.clone(), "revert a@s");
+    assert!(cluster.services(volume).for_root().is_in_flux());
+    cluster.accept(finish(2).into());
+    cluster.accept(attach);
+    cluster.refuses(begin(3), "is attached");
 }

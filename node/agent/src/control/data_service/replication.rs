@@ -31,13 +31,13 @@ use crate::filters;
 /// from hosts nor uses up the calls of backups. Guessed.
 pub(super) const POINT_CALLS_MAX: usize = 4;
 
-/// The volume and the writer of each write to a replica that has not ended.
+/// The volume and the writer of each write through this service that has not ended.
 #[derive(Default)]
 pub(super) struct WritesInFlight(Mutex<Vec<Weak<(VolumeId, u64)>>>);
 
 impl WritesInFlight {
     /// The write counts until the result is dropped.
-    fn begin(&self, volume: VolumeId, writer: u64) -> Arc<(VolumeId, u64)> {
+    pub(super) fn begin(&self, volume: VolumeId, writer: u64) -> Arc<(VolumeId, u64)> {
         let write = Arc::new((volume, writer));
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|other| other.strong_count() > 0);
@@ -45,7 +45,7 @@ impl WritesInFlight {
         write
     }
 
-    fn has_other_writer(&self, volume: VolumeId, writer: u64) -> bool {
+    pub(super) fn has_other_writer(&self, volume: VolumeId, writer: u64) -> bool {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut writes = all.iter().filter_map(Weak::upgrade);
         writes.any(|write| write.0 == volume && write.1 != writer)
@@ -193,7 +193,7 @@ impl DataService {
             .map_err(Status::invalid_argument)?
             .data;
         let access = origin.access.clone();
-        let writes = Arc::clone(&self.replica_writes);
+        let writes = Arc::clone(&self.writes);
         let compare = move |shard: &Shard, engine: Engine, volume: &Volume| {
             check_private(&access, volume)?;
             check_readable(&engine, volume)?;
@@ -242,7 +242,7 @@ impl DataService {
         if skips_equal {
             extents = self.differing(origin.clone(), volume_id, writer, extents).await?;
         }
-        let in_flight = Arc::clone(&self.replica_writes);
+        let in_flight = Arc::clone(&self.writes);
         let WrittenBlocks { data: ranges, zeroes } =
             WrittenBlocks::of(&extents).map_err(Status::invalid_argument)?;
         let access = origin.access.clone();

@@ -1,0 +1,162 @@
+//! A volume that an import or a restore changes in place. No host can attach it until the change is finished.
+
+use weft_message::{Reason, message};
+use weft_state::Feature;
+use weft_state::map::Volume;
+use weft_state::model::Operation;
+use weft_state::services::{FillCommand, ServiceCommand};
+use weft_state::{Command, Scope};
+
+use crate::snapshot::snapshot_named;
+use crate::volume::volume_named;
+use crate::{Client, Contents, Error, Result};
+
+/// The snapshot that has a volume's contents from before an update.
+#[derive(Clone, Copy, Debug)]
+pub enum Former<'a> {
+    /// A new snapshot of this name, unless an unfinished update has taken one.
+    Take(&'a str),
+    /// This snapshot, which the volume must equal. An unfinished update that began there is undone.
+    Existing(&'a str),
+}
+
+/// An update in place. The volume stays closed unless [`Self::finish`] is called.
+#[derive(Debug)]
+pub struct VolumeUpdate {
+    client: Client,
+    /// As it was at the start.
+    volume: Volume,
+    contents: Contents,
+    former: Option<String>,
+}
+
+impl Client {
+    /// Returns the volume `name`, if it can be updated now.
+    ///
+    /// # Errors
+    /// `Refused` if the volume is attached or a replica, or the cluster's upgrade is not finished.
+    pub async fn updatable_volume(&self, name: &str) -> Result<Volume> {
+        let map = self.map_with(name).await?;
+        map.require(Feature::Updates)?;
+        let volume = volume_named(&map, name)?;
+        volume.check_allows(Operation::Use)?;
+        if let Some(host) = volume.allowed_hosts.first() {
+            let noun = "volume".into();
+            return Err(Error::refused(format!("volume {name} is attached"))
+                .because(Reason::InUse { noun, name: name.to_owned() })
+                .with_hint(message!(
+                    "stop its hosts and guests and detach each first, as with `weft volume detach {name} --host {host}`"
+                )));
+        }
+        Ok(volume.clone())
+    }
+
+    /// Closes the volume `name` for an update, or takes its unfinished update over.
+    ///
+    /// # Errors
+    /// As [`Self::updatable_volume`]. `Refused` if the volume differs from [`Former::Existing`].
+    pub async fn begin_update(&self, name: &str, former: Former<'_>) -> Result<VolumeUpdate> {
+        let mut volume = self.updatable_volume(name).await?;
+        let former = match (former, volume.services.update) {
+            (Former::Take(_), Some(update)) => update.former,
+            (Former::Take(snapshot), None) => {
+                let create = |new| ServiceCommand::CreateSnapshot(new).into();
+                let delete = |volume, snapshot| ServiceCommand::DeleteSnapshot { volume, snapshot }.into();
+                self.take_snapshots(&[volume.id], snapshot, create, delete)
+                    .await?[0]
+                    .0
+            }
+            (Former::Existing(snapshot), update) => {
+                let (id, _) = snapshot_named(&volume, snapshot)?;
+                if update.is_some_and(|update| update.former == id) {
+                    self.revert_volume(name, snapshot).await?;
+                } else {
+                    self.check_equal(name, snapshot).await?;
+                }
+                id
+            }
+        };
+        let writer = rand::random_range(1..1 << 53);
+        let begin = FillCommand::BeginUpdate {
+            volume: volume.id,
+            writer,
+            former,
+        };
+        self.propose(begin.into()).await?;
+        let map = self.map_of(&Scope::of([volume.id])).await?;
+        volume = map.volumes.get(&volume.id).cloned().unwrap_or(volume);
+        let mut contents = Contents::new(self, &volume, None);
+        contents.writer = writer;
+        // This succeeds once the owner knows the writer, and no write of an earlier one can land after a comparison.
+        contents.write(0, Vec::new()).await?;
+        Ok(VolumeUpdate {
+            client: self.clone(),
+            former: volume
+                .services
+                .snapshots
+                .get(&former)
+                .map(|snapshot| snapshot.name.clone()),
+            volume,
+            contents,
+        })
+    }
+
+    async fn check_equal(&self, name: &str, snapshot: &str) -> Result<()> {
+        let since = self.contents(&format!("{name}@{snapshot}")).await?;
+        if self.contents(name).await?.differs_from(&since).await? {
+            return Err(Error::refused(format!(
+                "volume {name} has been written since snapshot {snapshot}, to which the changes apply"
+            ))
+            .with_hint(message!(
+                "give those writes up with `weft snapshot revert {name}@{snapshot}`"
+            )));
+        }
+        Ok(())
+    }
+}
+
+impl VolumeUpdate {
+    /// Returns the handle through which the volume is read and written. A write of only zeroes frees their space.
+    #[must_use]
+    pub fn contents(&self) -> &Contents {
+        &self.contents
+    }
+
+    /// Returns the name of the snapshot with the former contents, unless it has been deleted.
+    #[must_use]
+    pub fn former(&self) -> Option<&str> {
+        self.former.as_deref()
+    }
+
+    /// Makes the volume larger.
+    ///
+    /// # Errors
+    /// `Refused` above the largest size.
+    pub async fn grow(&self, size_bytes: u64) -> Result<()> {
+        let volume = self.volume.id;
+        self.client
+            .propose(Command::ResizeVolume { volume, size_bytes })
+            .await
+            .map(drop)
+    }
+
+    /// Opens the volume again.
+    ///
+    /// # Errors
+    /// `Refused` if the volume was reverted meanwhile, or another update has taken over.
+    pub async fn finish(&self) -> Result<()> {
+        let (volume, writer) = (self.volume.id, self.contents.writer);
+        self.client
+            .propose(FillCommand::FinishUpdate { volume, writer }.into())
+            .await?;
+        let map = self.client.map_of(&Scope::of([volume])).await?;
+        let last_revert = |volume: &Volume| volume.services.revert.map(|revert| revert.request);
+        if map.volumes.get(&volume).map(last_revert) != Some(last_revert(&self.volume)) {
+            return Err(Error::refused(format!(
+                "volume {} was reverted meanwhile",
+                self.volume.name
+            )));
+        }
+        Ok(())
+    }
+}

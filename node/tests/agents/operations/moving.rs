@@ -1,0 +1,86 @@
+//! Moving into Weft and out again, as the manual says.
+
+use std::fs;
+use std::path::Path;
+
+use super::restores::{disk, exported};
+use super::{expect, json};
+use crate::common::{cluster, folder};
+
+const CEPH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../testing/fixtures/rbd-diff");
+
+#[test]
+fn the_manual_leads_in_from_ceph_and_lvm_and_out_again() {
+    let page = include_str!("../../../../docs/operating/moving.md");
+    let directory = folder();
+    let agents = cluster(directory.path(), 3, 128);
+    let top = directory.path().display().to_string();
+    let mut commands = page.lines().filter_map(|line| line.strip_prefix("$ weft "));
+    let mut next = || {
+        let line = commands.next().unwrap();
+        line.replace("/var/tmp", &top).replace("/dev/vg0", &top)
+    };
+    let file = |name: &str| directory.path().join(name);
+    let of_ceph = |name: &str| fs::read(Path::new(CEPH).join(name)).unwrap();
+    let hash = |image: &[u8]| {
+        String::from_iter(
+            <sha2::Sha256 as sha2::Digest>::digest(image)
+                .iter()
+                .map(|byte| format!("{byte:02x}")),
+        )
+    };
+    let sums = String::from_utf8(of_ceph("SHA256SUMS")).unwrap();
+    let is_image = |volume: &str, snapshot: &str| {
+        let image = exported(&agents, &format!("volume export {volume}"));
+        sums.contains(&format!("{}  {snapshot}", hash(&image)))
+    };
+
+    fs::write(file("vm1-1.diff"), of_ceph("1.diff")).unwrap();
+    expect(&agents, &next(), 0, "up to snapshot move1");
+    assert!(is_image("vm1", "move1"));
+    let second = next();
+    let changes = of_ceph("2.diff");
+    fs::write(file("vm1-2.diff"), &changes[..changes.len() - 1]).unwrap();
+    expect(&agents, &second, 4, "is truncated");
+    expect(&agents, "volume show vm1", 0, "unfinished");
+    fs::write(file("vm1-2.diff"), changes).unwrap();
+    expect(&agents, &second, 0, "since snapshot move1");
+    assert!(is_image("vm1", "move2") && is_image("vm1@move2", "move2"));
+    expect(&agents, &second, 4, "seem to be imported");
+    expect(&agents, "snapshot delete vm1@move2", 0, "");
+    expect(&agents, &second, 4, "has been written since");
+
+    let mut data = disk(3, 1);
+    fs::write(file("vm2-move"), &data).unwrap();
+    expect(&agents, &next(), 0, "imported");
+    data[1 << 20..2 << 20].fill(0);
+    data[77] ^= 1;
+    fs::write(file("vm2"), &data).unwrap();
+    assert_eq!(
+        json(&agents, &next())["update"]["written_bytes"],
+        (1 << 20) + 4096
+    );
+
+    expect(&agents, &next(), 0, "out1");
+    expect(&agents, &next(), 0, "all data");
+    data[2 << 20..(2 << 20) + 8192].fill(0);
+    data[(1 << 20) + 5] = 1;
+    fs::write(file("vm2"), &data).unwrap();
+    expect(&agents, &format!("volume import {top}/vm2 vm2 --update"), 0, "");
+    expect(&agents, &next(), 0, "out2");
+    expect(&agents, &next(), 0, "since snapshot out1");
+    assert!(file("vm2-2.diff").metadata().unwrap().len() < 4300);
+    for number in [1, 2] {
+        expect(
+            &agents,
+            &format!("volume import {top}/vm2-{number}.diff back --diff"),
+            0,
+            "",
+        );
+    }
+    assert!(exported(&agents, "volume export back") == data);
+    fs::write(file("vm2-back"), []).unwrap();
+    expect(&agents, &next(), 0, "exported");
+    assert!(fs::read(file("vm2-back")).unwrap() == data);
+    assert_eq!(commands.next(), None);
+}
