@@ -272,6 +272,23 @@ fn check_volumes(state: &ClusterState, pool: &Pool, reports: &Reports, found: &m
                 &action,
             );
         }
+        let former = volume
+            .services
+            .update
+            .and_then(|update| volume.services.snapshots.get(&update.former));
+        if let Some(former) = former.filter(|_| is_idle()) {
+            let action = message!(
+                "let its import or restore finish, run that again, or go back with `weft snapshot revert {name}@{}`",
+                former.name
+            );
+            found.add(
+                Code::CopyStalled,
+                Severity::Note,
+                name,
+                "it is partly updated, and admits no host",
+                &action,
+            );
+        }
         let Some((layout, usage)) = state
             .layouts
             .get(&volume.id)

@@ -128,11 +128,24 @@ impl VolumeUpdate {
         self.former.as_deref()
     }
 
+    /// Checks that this is still the volume's update.
+    ///
+    /// # Errors
+    /// `Refused` if the volume was reverted meanwhile, or another update has taken over.
+    pub async fn check_own(&self) -> Result<()> {
+        let map = self.client.map_of(&Scope::of([self.volume.id])).await?;
+        let volume = map.volumes.get(&self.volume.id);
+        let volume =
+            volume.ok_or_else(|| Error::refused(format!("volume {} has been deleted", self.volume.name)))?;
+        Ok(volume.check_updated_by(self.contents.writer)?)
+    }
+
     /// Makes the volume larger.
     ///
     /// # Errors
-    /// `Refused` above the largest size.
+    /// As [`Self::check_own`], and `Refused` above the largest size.
     pub async fn grow(&self, size_bytes: u64) -> Result<()> {
+        self.check_own().await?;
         let volume = self.volume.id;
         self.client
             .propose(Command::ResizeVolume { volume, size_bytes })
@@ -143,20 +156,12 @@ impl VolumeUpdate {
     /// Opens the volume again.
     ///
     /// # Errors
-    /// `Refused` if the volume was reverted meanwhile, or another update has taken over.
+    /// As [`Self::check_own`].
     pub async fn finish(&self) -> Result<()> {
         let (volume, writer) = (self.volume.id, self.contents.writer);
         self.client
             .propose(FillCommand::FinishUpdate { volume, writer }.into())
-            .await?;
-        let map = self.client.map_of(&Scope::of([volume])).await?;
-        let last_revert = |volume: &Volume| volume.services.revert.map(|revert| revert.request);
-        if map.volumes.get(&volume).map(last_revert) != Some(last_revert(&self.volume)) {
-            return Err(Error::refused(format!(
-                "volume {} was reverted meanwhile",
-                self.volume.name
-            )));
-        }
-        Ok(())
+            .await
+            .map(drop)
     }
 }

@@ -79,6 +79,18 @@ const FOREIGN: &[Foreign] = &[
         &[],
         &[(0, b"WithoutFreeSpace"), (0, b"WithouFreSpacExt")],
     ),
+    foreign(
+        "a stream of `rbd export-diff`",
+        "import it with `weft volume import FILE VOLUME --diff`",
+        &[],
+        &[(0, b"rbd diff v1\n")],
+    ),
+    foreign(
+        "an export of Ceph with its snapshots",
+        "export the image in format 1",
+        &[],
+        &[(0, b"rbd image v2\n"), (0, b"rbd diff v2\n")],
+    ),
     foreign("a Bochs file", CONVERT, &[], &[(0, b"Bochs Virtual HD Image")]),
     foreign(
         "a VMDK descriptor",

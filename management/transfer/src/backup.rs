@@ -198,7 +198,13 @@ impl Backups {
             .recall_damage(&mut entries)
             .await
             .map_err(of_repository)?;
-        Ok(entries.iter().map(BackupInfo::new).collect())
+        let complete = entries.iter().filter(|entry| entry.is_complete);
+        let complete = std::collections::BTreeSet::from_iter(complete.map(|entry| &entry.name));
+        // Credentials that cannot delete leave the record of progress beside a complete backup.
+        let backups = entries
+            .iter()
+            .filter(|entry| entry.is_complete || !complete.contains(&entry.name));
+        Ok(backups.map(BackupInfo::new).collect())
     }
 
     /// Reads and verifies the backups that `source` names, or all backups. Damage is reported in the result, not as an error.

@@ -100,6 +100,13 @@ pub async fn import(
         let work = async {
             update.grow_to(header.bytes).await?;
             let update = &update;
+            // The disk may have shrunk by a part of a block.
+            let last = header.bytes / 4096 * 4096..header.bytes.next_multiple_of(4096);
+            if !last.is_empty() {
+                update
+                    .patch(last, |block| block[header.bytes as usize % 4096..].fill(0))
+                    .await?;
+            }
             let apply = async |batch: Vec<Patch>| {
                 let patches =
                     stream::iter(&batch).map(|patch| update.patch(patch.span(), |data| patch.apply(data)));
@@ -109,7 +116,10 @@ pub async fn import(
             update.finish().await
         };
         let updated = work.await;
-        updated.inspect_err(|_| update.abandon(observer))?;
+        if updated.is_err() {
+            update.abandon(observer).await;
+        }
+        updated?;
     } else {
         import::check_name(client, name).await?;
         let image = Image {
@@ -151,7 +161,7 @@ async fn check_applies(client: &Client, name: &str, header: &Header) -> Result<(
         let rest = client.contents(name).await?;
         if rest.has_data(header.bytes.next_multiple_of(4096)).await? {
             return Err(Error::refused(message!(
-                "the disk has shrunk to {}, which a volume cannot; import the whole disk with --update",
+                "the disk has shrunk to {}, which a volume cannot; import the whole disk with --update, and take the stream's snapshot yourself",
                 format_bytes(header.bytes)
             )));
         }

@@ -206,7 +206,7 @@ async fn import_into(
         Err(error) => {
             match destination {
                 Destination::New(import) => import.abandon(observer).await,
-                Destination::Existing(update) => update.abandon(observer),
+                Destination::Existing(update) => update.abandon(observer).await,
             }
             Err(error)
         }

@@ -182,8 +182,16 @@ impl Update {
         })
     }
 
-    /// Says how to go on.
-    pub(crate) fn abandon(&self, observer: &dyn Observer) {
+    /// Says how to go on, unless the volume has passed to somebody else.
+    pub(crate) async fn abandon(&self, observer: &dyn Observer) {
+        if self
+            .volume
+            .check_own()
+            .await
+            .is_err_and(|error| error.kind() == ErrorKind::Refused)
+        {
+            return;
+        }
         let (name, former) = (&self.name, self.volume.former().unwrap_or("SNAPSHOT"));
         observer.note(&message!(
             "volume {name} is partly changed, and admits no host; run the command again, or go back with `weft snapshot \

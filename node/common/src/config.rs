@@ -730,6 +730,8 @@ mod tests {
         config.fabric.digests = false;
         config.drives[0].allow_unreserved = true;
         config.api.repositories[0].no_encrypt = true;
+        config.api.repositories[0].append_only = true;
+        config.guests.adapter_socket = "/run/other.sock".into();
         config.control_advertise = Some("server1:7420".to_owned());
         let documented: toml::Table = example.parse().unwrap();
         let fields = toml::Table::try_from(&config).unwrap();

@@ -28,6 +28,17 @@ impl Schedule {
     pub const KEEP_MAX: u32 = 1000;
 }
 
+/// The allowed limits on the bandwidth of a replication or of a schedule of backups, other than 0.
+pub const BYTES_PER_SECOND: RangeInclusive<u64> = 1 << 20..=1 << 40;
+
+pub(crate) fn check_bandwidth(rate: u64) -> Result<(), Refusal> {
+    if rate > 0 && !BYTES_PER_SECOND.contains(&rate) {
+        let reason = format!("{rate} is not from 1 MiB to 1 TiB per second, or 0 for none");
+        return Err(invalid("bandwidth limit", &reason));
+    }
+    Ok(())
+}
+
 pub(crate) fn check_interval(every: u64) -> Result<(), Refusal> {
     if !INTERVAL_SECONDS.contains(&every) {
         return Err(invalid(
@@ -202,7 +213,7 @@ impl BackupSchedule {
             .into_iter()
             .chain(verification)
             .try_for_each(check_interval)?;
-        crate::services::replication::check_bandwidth(self.max_bytes_per_second)?;
+        check_bandwidth(self.max_bytes_per_second)?;
         if self.at.is_some() && !self.every_seconds.is_multiple_of(3600) {
             return Err(invalid(
                 "interval",

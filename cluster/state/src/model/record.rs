@@ -59,6 +59,9 @@ pub struct Services {
     /// Set while an import or a restore has changed only a part of the volume. Level 9.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub update: Option<Update>,
+    /// The writer that has last finished an update, which alone may repeat that. Level 9.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) updated_by: u64,
     /// The volume's own backup schedules, by repository. Level 7.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) backup_schedules: BTreeMap<String, BackupSchedule>,

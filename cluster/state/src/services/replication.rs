@@ -22,24 +22,13 @@ use crate::model::record::{Services, Snapshot};
 
 pub use crate::command::replication::{Finished, NewReplica, Outcome, PlanChange, ReplicationCommand};
 pub use crate::map::replication::{Cycle, Plan, PointId, Replica, Replication};
+pub use crate::map::schedules::BYTES_PER_SECOND;
 pub use group::Group;
 pub(crate) use invariants::{replicas_are_consistent, replicas_keep_a_complete_point};
 pub use pairing::{Pair, Pairing, Site, Step};
 
 /// The allowed intervals of cycles. Each cycle holds the writes of a group for a moment.
 pub const INTERVAL_SECONDS: RangeInclusive<u64> = 60..=7 * 86_400;
-
-/// The allowed limits on a group's bandwidth, other than 0.
-pub const BYTES_PER_SECOND: RangeInclusive<u64> = 1 << 20..=1 << 40;
-
-/// Checks the bandwidth limit of a replication or of a schedule of backups.
-pub(crate) fn check_bandwidth(rate: u64) -> Result<(), crate::Refusal> {
-    if rate > 0 && !BYTES_PER_SECOND.contains(&rate) {
-        let reason = format!("{rate} is not from 1 MiB to 1 TiB per second, or 0 for none");
-        return Err(crate::invalid("bandwidth limit", &reason));
-    }
-    Ok(())
-}
 
 /// A source refuses a point that follows the last point more closely, so that a second site cannot keep its writes held.
 pub const POINT_GAP_SECONDS: u64 = 3;

@@ -308,6 +308,13 @@ impl ClusterState {
         };
         self.map.check_no_clones(id, Some(snapshot))?;
         self.map.check_not_recovery_point(volume, found)?;
+        if volume
+            .services
+            .update
+            .is_some_and(|update| update.former == snapshot)
+        {
+            volume.check_not_updating()?;
+        }
         if self.is_taken(found) {
             found.check_not_held(&volume.name)?;
         }

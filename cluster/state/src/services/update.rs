@@ -26,6 +26,18 @@ impl Services {
 }
 
 impl Volume {
+    /// Checks that the volume's unfinished update is that of `writer`.
+    pub fn check_updated_by(&self, writer: u64) -> Result<(), Refusal> {
+        if self.services.update.is_some_and(|update| update.writer == writer) {
+            return Ok(());
+        }
+        Err(conflict(format!(
+            "a revert, or another import or restore, has taken volume {} over",
+            self.name
+        )))
+    }
+
+    /// Checks that the volume has no unfinished update.
     pub(super) fn check_not_updating(&self) -> Result<(), Refusal> {
         let Some(update) = self.services.update else {
             return Ok(());
@@ -57,16 +69,13 @@ impl ClusterState {
 
     pub(super) fn finish_update(&mut self, id: VolumeId, writer: u64) -> Result<Reply, Refusal> {
         let volume = self.volume(id)?;
-        match volume.services.update {
-            None => Ok(Reply::Unchanged),
-            Some(update) if update.writer == writer => {
-                self.volume_mut(id)?.services.update = None;
-                Ok(self.reply_to_change(true))
-            }
-            Some(_) => Err(conflict(format!(
-                "another import or restore has taken volume {} over",
-                volume.name
-            ))),
+        if volume.services.update.is_none() && volume.services.updated_by == writer {
+            return Ok(Reply::Unchanged);
         }
+        volume.check_updated_by(writer)?;
+        let services = &mut self.volume_mut(id)?.services;
+        services.update = None;
+        services.updated_by = writer;
+        Ok(self.reply_to_change(true))
     }
 }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::pin::pin;
 
 use futures_util::StreamExt as _;
-use weft_backup::{CHUNK_BYTES, Description, Manifest, Reader, Repository};
+use weft_backup::{CHUNK_BYTES, Description, Entry, Manifest, Reader, Repository};
 use weft_client::{ByteRange, Client, Error, Result};
 use weft_message::message;
 
@@ -121,6 +121,22 @@ impl OpenBackup {
                 backup.name
             )));
         }
+        let mut entry = [Entry {
+            name: backup.name.clone(),
+            is_complete: true,
+            manifest: Some(self.manifest.clone()),
+            has_damaged_object: false,
+        }];
+        self.repository
+            .recall_damage(&mut entry)
+            .await
+            .map_err(of_repository)?;
+        if !entry[0].is_intact() && !how.skip_damaged {
+            return Err(Error::refused(message!(
+                "backup {} is damaged; choose another one, or let its damaged parts become zeroes with --skip-damaged",
+                backup.name
+            )));
+        }
         let mut update = Update::begin(client, name, "restore").await?;
         let work = async {
             update.grow_to(backup.size_bytes).await?;
@@ -132,7 +148,10 @@ impl OpenBackup {
             ))
         };
         let done: Result<_> = work.await;
-        let (skipped, updated) = done.inspect_err(|_| update.abandon(observer))?;
+        if done.is_err() {
+            update.abandon(observer).await;
+        }
+        let (skipped, updated) = done?;
         Ok(Restored {
             volume: name.to_owned(),
             bytes: update.size_bytes(),

@@ -20,7 +20,7 @@ const BACKUPS_MAX: usize = 4;
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(5);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(600);
 
-/// Once the pause between attempts at a cut has grown to this, after a failover's time, the volumes no longer wait for it.
+/// How long a group waits for a cut of all its volumes, which is enough for a failover.
 const CUT_PATIENCE: Duration = Duration::from_secs(20);
 
 /// Backups wait this long for a prune, which waits for the running ones. After that one long backup stops no others.
@@ -34,6 +34,8 @@ enum Task {
     Open,
     /// The cut of the group that begins with this volume.
     Cut(VolumeId),
+    /// The wait of that group for a volume that is not served.
+    Wait(VolumeId),
     Backup(VolumeId),
     Prune,
     Verify,
@@ -138,7 +140,7 @@ impl Runner<'_> {
                 self.unpruned.clear();
                 self.is_prune_due = !has_succeeded;
             }
-            Task::Open | Task::Cut(_) | Task::Verify => {}
+            Task::Open | Task::Cut(_) | Task::Wait(_) | Task::Verify => {}
         }
     }
 
@@ -214,7 +216,7 @@ impl Runner<'_> {
             .min();
         self.poll_interval = Duration::from_secs(shortest.map_or(1, |every| every / 60).clamp(1, 10));
         self.pauses
-            .retain(|task, _| !matches!(task, Task::Backup(volume) | Task::Cut(volume) if !map.volumes.contains_key(volume)));
+            .retain(|task, _| !matches!(task, Task::Backup(volume) | Task::Cut(volume) | Task::Wait(volume) if !map.volumes.contains_key(volume)));
         let (mut due, mut waiting) = self.due(&map, now);
         // Opening the repository again tells a long task from a task that hangs.
         let may_hang = !self.running.is_empty() && self.opened_at.elapsed() >= RESPONSE_MAX;
@@ -250,38 +252,39 @@ impl Runner<'_> {
     /// Takes the cuts that are due, and returns the volumes that have to wait for theirs.
     async fn cut(&mut self, work: &Work) -> HashSet<VolumeId> {
         let mut uncut = HashSet::new();
-        for group in work.uncut_groups() {
-            let task = Task::Cut(group[0].id);
-            let is_patient = self
+        for mut group in work.uncut_groups() {
+            // A cut holds the writes of all its volumes, so it must not include one that is not served.
+            let wait = Task::Wait(group[0].id);
+            if group.iter().all(|volume| cut::is_ready(volume)) {
+                self.pauses.remove(&wait);
+            } else {
+                self.pauses.entry(wait).or_insert((Instant::now(), CUT_PATIENCE));
+                if !self.may_start(wait) {
+                    uncut.extend(group.iter().map(|volume| volume.id));
+                    continue;
+                }
+                group.retain(|volume| cut::is_ready(volume));
+            }
+            let [first, _, ..] = group[..] else { continue };
+            let task = Task::Cut(first.id);
+            if self.may_start(task) {
+                let result = work.cut(&group).await;
+                self.end(task, Instant::now(), result.is_ok());
+                if let Err(error) = result {
+                    let repository = &work.assignment.name;
+                    tracing::warn!(
+                        repository,
+                        "the volumes of a schedule were not cut together: {error}"
+                    );
+                }
+            }
+            if self
                 .pauses
                 .get(&task)
-                .is_none_or(|(_, pause)| *pause < CUT_PATIENCE);
-            if !self.may_start(task) {
-                uncut.extend(group.iter().filter(|_| is_patient).map(|volume| volume.id));
-                continue;
+                .is_some_and(|(_, pause)| *pause < CUT_PATIENCE)
+            {
+                uncut.extend(group.iter().map(|volume| volume.id));
             }
-            // A cut holds the writes of all its volumes, so it must not wait for one that is not served.
-            let (ready, others): (Vec<_>, Vec<_>) =
-                group.iter().copied().partition(|volume| cut::is_ready(volume));
-            let is_cut = ready.len() > 1 && (others.is_empty() || !is_patient) && {
-                let result = work.cut(&ready).await;
-                let repository = &work.assignment.name;
-                result
-                    .inspect_err(|error| {
-                        tracing::warn!(
-                            repository,
-                            "the volumes of a schedule were not cut together: {error}"
-                        )
-                    })
-                    .is_ok()
-            };
-            self.end(task, Instant::now(), is_cut);
-            uncut.extend(
-                group
-                    .iter()
-                    .filter(|_| is_patient && !is_cut)
-                    .map(|volume| volume.id),
-            );
         }
         uncut
     }
@@ -293,7 +296,7 @@ impl Runner<'_> {
                 Task::Backup(volume) => work.back_up(volume).await,
                 Task::Prune => work.prune(is_verified).await,
                 Task::Verify => work.verify(work.now).await,
-                Task::Open | Task::Cut(_) => unreachable!("the runner does that itself"),
+                Task::Open | Task::Cut(_) | Task::Wait(_) => unreachable!("the runner does that itself"),
             };
             let repository = &work.assignment.name;
             result

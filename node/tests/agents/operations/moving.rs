@@ -36,6 +36,12 @@ fn the_manual_leads_in_from_ceph_and_lvm_and_out_again() {
     };
 
     fs::write(file("vm1-1.diff"), of_ceph("1.diff")).unwrap();
+    expect(
+        &agents,
+        &format!("volume import {top}/vm1-1.diff vm1"),
+        4,
+        "rbd export-diff",
+    );
     expect(&agents, &next(), 0, "up to snapshot move1");
     assert!(is_image("vm1", "move1"));
     let second = next();

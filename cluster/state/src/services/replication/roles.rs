@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use weft_message::{Message, message};
 use weft_proto::id::VolumeId;
 
-use super::check_bandwidth;
 use super::group::Group;
 use super::points::{check_interval, check_point_id};
 use crate::command::history::VolumeHealth;
 use crate::command::replication::{NewReplica, PlanChange};
 use crate::map::Volume;
 use crate::map::replication::{PointId, Replica, Replication};
+use crate::map::schedules::check_bandwidth;
 use crate::model::Operation;
 use crate::model::record::Snapshot;
 use crate::redundancy::MissingDrives;

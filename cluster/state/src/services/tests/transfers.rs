@@ -309,7 +309,16 @@ fn a_half_updated_volume_gets_neither_hosts_nor_snapshots() {
     cluster.refuses(snapshot, "revert a@s");
     cluster.refuses(attach.clone(), "revert a@s");
     assert!(cluster.services(volume).for_root().is_in_flux());
+    cluster.refuses(
+        C::DeleteSnapshot {
+            volume,
+            snapshot: former,
+        },
+        "revert a@s",
+    );
     cluster.accept(finish(2).into());
+    assert_eq!(cluster.accept(finish(2).into()), Reply::Unchanged);
+    cluster.refuses(finish(1), "taken volume a over");
     cluster.accept(attach);
     cluster.refuses(begin(3), "is attached");
 }
