@@ -182,7 +182,7 @@ impl Update {
         })
     }
 
-    /// Says how to go on, unless the volume has passed to somebody else.
+    /// Tells the user how to resume or undo the update, unless a revert or another update has replaced it.
     pub(crate) async fn abandon(&self, observer: &dyn Observer) {
         if self
             .volume

@@ -165,7 +165,7 @@ pub struct Filling {
     pub lease: Lease,
 }
 
-/// An import or a restore that changes a volume in place. It lasts until its writer finishes it, or the volume is reverted.
+/// An import or a restore that changes a volume in place. The update lasts until its writer finishes, or the volume is reverted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Update {
     /// Drawn by the client that may write.
