@@ -68,15 +68,7 @@ impl Monitor {
         let is_current = metrics
             .last_applied
             .is_some_and(|last| last.leader_id.term == term);
-        // openraft records no acknowledgement for a leader without followers.
-        let is_alone = metrics.running_state.is_ok()
-            && metrics.current_leader == Some(metrics.id)
-            && metrics
-                .membership_config
-                .membership()
-                .voter_ids()
-                .eq([metrics.id]);
-        (is_current && (is_alone || leads_with_quorum(&metrics))).then_some(term)
+        (is_current && leads_with_quorum(&metrics)).then_some(term)
     }
 
     /// Whether every live agent has reported to this member.
@@ -135,9 +127,11 @@ impl Monitor {
 
 /// openraft's leader keeps its role when it loses all followers.
 pub(super) fn leads_with_quorum(metrics: &RaftMetrics<TypeConfig>) -> bool {
-    metrics.running_state.is_ok()
-        && metrics.current_leader == Some(metrics.id)
-        && metrics
+    // openraft records no acknowledgement for a leader without followers.
+    let voters = metrics.membership_config.membership().voter_ids();
+    let has_quorum = voters.eq([metrics.id])
+        || metrics
             .last_quorum_acked
-            .is_some_and(|at| at.elapsed() < QUORUM_TIMEOUT)
+            .is_some_and(|at| at.elapsed() < QUORUM_TIMEOUT);
+    metrics.running_state.is_ok() && metrics.current_leader == Some(metrics.id) && has_quorum
 }
