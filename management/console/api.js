@@ -49,7 +49,7 @@
  *   clones: string[], held: boolean}} Trashed
  * @typedef {{keep: number, keep_within_seconds: number, keep_daily: number, keep_weekly: number, keep_monthly: number}} Retention
  * @typedef {{volume: string | null, pool: string | null, selectors: string[], repository: string, state: string | null, problem: string | null,
- *   schedule: {every_seconds: number, retention: Retention, verify_every_seconds: number},
+ *   schedule: {every_seconds: number, retention: Retention, verify_every_seconds: number, at?: string, max_bytes_per_second?: number},
  *   status: {last_at: number | null, verified_at: number | null} | null}} BackupSchedule
  * @typedef {{volume: string, name: string, state: string, created_at: number | null, size_bytes: number | null,
  *   added_bytes: number | null, origin: string | null, scheduled: boolean}} Backup

@@ -5,7 +5,7 @@ import { call, list, path } from "./api.js";
 import { backUp, repositories } from "./backups.js";
 import { ask, field, input, readSettings, settingField } from "./dialogs.js";
 import { badge, button, h, joined, muted, paragraph, present, prose, section, span } from "./dom.js";
-import { interval, orNone, parseCount, parseInterval, time } from "./format.js";
+import { interval, orNone, parseCount, parseInterval, parseRate, rate, time } from "./format.js";
 import { selectorField, selectorLink } from "./labels.js";
 import { link } from "./links.js";
 import { listing } from "./listing.js";
@@ -42,6 +42,8 @@ function set(noun, name, known, old) {
   const times = [
     { name: "every_seconds", label: "Every", value: period(old?.schedule.every_seconds) || "1d", help: "Such as 1h or 1d.", parse: parseInterval },
     { name: "verify_every_seconds", label: "Verify every", value: old ? period(old.schedule.verify_every_seconds) : "30d", help: "Empty for never.", parse: orNone(parseInterval) },
+    { name: "at", label: "At", value: old?.schedule.at ?? "", help: "Such as 02:30 Europe/Berlin. Empty for midnight UTC.", parse: (/** @type {string} */ text) => text || null },
+    { name: "max_bytes_per_second", label: "Bandwidth limit", value: rate(old?.schedule.max_bytes_per_second), help: "Such as 50MiB/s. Empty for none.", parse: orNone(parseRate) },
   ];
   const kept = [
     number("keep", "Keep the newest"),
@@ -105,7 +107,7 @@ export async function backupSchedulesOf(caller, noun, name = "") {
   const columns = [
     noun !== "volume" && ["*For", subject, (schedule) => schedule.volume],
     ["Repository", (schedule) => repositoryCell(caller, known, schedule), (schedule) => schedule.repository],
-    ["Every", ({ schedule }) => interval(schedule.every_seconds), ({ schedule }) => schedule.every_seconds],
+    ["Every", ({ schedule }) => interval(schedule.every_seconds) + (schedule.at ? ` at ${schedule.at}` : ""), ({ schedule }) => schedule.every_seconds],
     ["Keeps", ({ schedule }) => retention(schedule.retention)],
     ["Newest", ({ status }) => time(status?.last_at), ({ status }) => status?.last_at ?? null],
     ["Verified", ({ status }) => time(status?.verified_at), ({ status }) => status?.verified_at ?? null],

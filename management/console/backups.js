@@ -61,12 +61,15 @@ function actions(repository, backup, status) {
   const name = () => field("Name of the new volume", input("name"), `No existing volume is changed. ${NAME_HELP}`);
   const restore = () => ask(`Restore ${title}`, [name(), poolField(status)], "Restore",
     (value) => start(`Restore of ${title}`, `${target}/restore`, { ...choice, name: value("name"), pool: value("pool") }));
+  const inPlace = paragraph(`Volume ${backup.volume} must be detached. It keeps its settings, and its present contents stay as a snapshot.`);
+  const restoreInPlace = () => confirmLoss(`Restore ${title} in place`, [inPlace], backup.volume, "Restore in place",
+    () => start(`Restore of ${title}`, `${target}/restore`, { ...choice, name: backup.volume, into: true }));
   const verify = () => ask(`Verify ${title}`, [paragraph("This reads all its data from the repository.")], "Verify",
     () => start(`Verification of ${title}`, `${target}/verify`, choice));
   const remove = () => confirmLoss(`Delete backup ${title}`, [paragraph("This cannot be undone. The other backups stay complete.")], backup.name, "Delete",
     () => start(`Deletion of ${title}`, `${target}/prune`, choice));
   const isFinished = backup.state !== "incomplete";
-  return joined([isFinished && button("Restore", restore), isFinished && button("Verify", verify), button("Delete", remove, "danger")], " ");
+  return joined([isFinished && button("Restore", restore), isFinished && button("Restore in place", restoreInPlace), isFinished && button("Verify", verify), button("Delete", remove, "danger")], " ");
 }
 
 /** @type {import("./main.js").Page} */

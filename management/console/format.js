@@ -17,6 +17,16 @@ export function parseSize(text) {
   return Math.ceil(Number(number) * 1024 ** "mgtp".indexOf(letter.toLowerCase())) * 2 ** 20;
 }
 
+/** Formats a limit on bandwidth without rounding, as `parseRate` reads it. @param {number | undefined} perSecond */
+export function rate(perSecond) {
+  return perSecond ? `${perSecond / 2 ** 20} MiB/s` : "";
+}
+
+/** @param {string} text @returns {number} bytes per second */
+export function parseRate(text) {
+  return parseSize(text.replace(/\/s$/i, ""));
+}
+
 /** @param {number} value @returns {string} */
 export function count(value) {
   return Math.round(value).toLocaleString("en-US");

@@ -3,7 +3,7 @@
 import { call, list, path } from "./api.js";
 import { ask, checkbox, confirmLoss, edit, field, input } from "./dialogs.js";
 import { badge, button, heading, joined, paragraph, present, prose, span } from "./dom.js";
-import { bytes, duration, interval, orNone, parseInterval, parseSize, time } from "./format.js";
+import { bytes, duration, interval, orNone, parseInterval, parseRate, rate, time } from "./format.js";
 import { shortLink } from "./links.js";
 import { listingCard } from "./listing.js";
 import { mayAdminister } from "./roles.js";
@@ -37,10 +37,10 @@ function change({ name, role, peer, every_seconds, max_bytes_per_second }) {
     role === "replica" && { name: "every_seconds", label: "Every", value: interval(every_seconds), parse: parseInterval },
     {
       name: "max_bytes_per_second",
-      label: "Most data in a second",
-      value: max_bytes_per_second ? `${max_bytes_per_second / 2 ** 20}MiB` : "",
-      help: "Such as 50MiB. Empty for no limit.",
-      parse: orNone(parseSize),
+      label: "Bandwidth limit",
+      value: rate(max_bytes_per_second),
+      help: "Such as 50MiB/s. Empty for none.",
+      parse: orNone(parseRate),
     },
   ]), (settings) => call("PATCH", path`/replications/${name}`, settings));
 }

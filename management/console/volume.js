@@ -7,7 +7,7 @@ import { backupSchedulesOf } from "./backup-schedules.js";
 import { ask, checkbox, confirmLoss, edit, field, input, tell } from "./dialogs.js";
 import { badge, button, card, facts, h, heading, joined, muted, paragraph, section, span } from "./dom.js";
 import { eventsOf } from "./events.js";
-import { bytes, count, interval, latency, orNone, parseCount, parseSize, plural } from "./format.js";
+import { bytes, count, interval, latency, orNone, parseCount, parseRate, parseSize, plural } from "./format.js";
 import { labelsCard } from "./labels.js";
 import { link } from "./links.js";
 import { listing } from "./listing.js";
@@ -45,8 +45,6 @@ function remove(volume, snapshots, pool) {
 
 /** @param {Volume} volume */
 function changeLimits({ name, qos }) {
-  /** @param {string} text */
-  const parseRate = (text) => parseSize(text.replace(/\/s$/i, ""));
   edit(`Limits of ${name}`, "They hold for all its hosts together. A command over a limit waits, and never fails.", [
     { name: "max_iops", label: "IOPS", value: qos.max_iops ? String(qos.max_iops) : "", help: "At least 10. Empty for no limit.", parse: orNone(parseCount) },
     { name: "max_bytes_per_second", label: "Bandwidth", value: qos.max_bytes_per_second ? `${bytes(qos.max_bytes_per_second)}/s` : "", help: "Such as 200MiB/s. Empty for no limit.", parse: orNone(parseRate) },
