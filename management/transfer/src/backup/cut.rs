@@ -93,6 +93,17 @@ impl Work {
         groups
     }
 
+    /// Remembers why `volumes` have missed their cut, or with `None` that they have not.
+    pub(super) fn note_cut(&self, volumes: &[&Volume], failure: Option<impl ToString>) {
+        let mut left_out = self.assignment.left_out.borrow_mut();
+        for volume in volumes {
+            match &failure {
+                Some(failure) => left_out.insert(volume.id, failure.to_string()),
+                None => left_out.remove(&volume.id),
+            };
+        }
+    }
+
     /// Takes the snapshots of `group`.
     pub(super) async fn cut(&self, group: &[&Volume]) -> Result<()> {
         let client = &self.assignment.client;

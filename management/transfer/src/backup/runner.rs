@@ -71,6 +71,7 @@ pub async fn run_schedules(
             found_at_start: Default::default(),
             pacer: Default::default(),
             is_append_only: Default::default(),
+            left_out: Default::default(),
             client,
             node,
             name: name.to_owned(),
@@ -217,6 +218,10 @@ impl Runner<'_> {
         self.poll_interval = Duration::from_secs(shortest.map_or(1, |every| every / 60).clamp(1, 10));
         self.pauses
             .retain(|task, _| !matches!(task, Task::Backup(volume) | Task::Cut(volume) | Task::Wait(volume) if !map.volumes.contains_key(volume)));
+        self.assignment
+            .left_out
+            .borrow_mut()
+            .retain(|volume, _| map.volumes.contains_key(volume));
         let (mut due, mut waiting) = self.due(&map, now);
         // Opening the repository again tells a long task from a task that hangs.
         let may_hang = !self.running.is_empty() && self.opened_at.elapsed() >= RESPONSE_MAX;
@@ -263,13 +268,18 @@ impl Runner<'_> {
                     uncut.extend(group.iter().map(|volume| volume.id));
                     continue;
                 }
-                group.retain(|volume| cut::is_ready(volume));
+                let absent = Vec::from_iter(group.extract_if(.., |volume| !cut::is_ready(volume)));
+                work.note_cut(
+                    &absent,
+                    Some("the volume was not served, or was being changed in place"),
+                );
             }
             let [first, _, ..] = group[..] else { continue };
             let task = Task::Cut(first.id);
             if self.may_start(task) {
                 let result = work.cut(&group).await;
                 self.end(task, Instant::now(), result.is_ok());
+                work.note_cut(&group, result.as_ref().err());
                 if let Err(error) = result {
                     let repository = &work.assignment.name;
                     tracing::warn!(

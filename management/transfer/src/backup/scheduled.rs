@@ -28,6 +28,8 @@ pub(super) struct Assignment {
     pub(super) pacer: Pacer,
     /// Whether the configuration says that the repository cannot be pruned.
     pub(super) is_append_only: Cell<bool>,
+    /// The volumes that have missed their cut and are not backed up yet, each with the reason.
+    pub(super) left_out: RefCell<BTreeMap<VolumeId, String>>,
 }
 
 /// A repository that takes longer to open is reported as hanging. Opening reads one small file. Guessed.
@@ -144,6 +146,16 @@ impl Work {
         self.assignment.record(BackupOutcome::Stored(id, outcome)).await?;
         let manifest = stored?;
         tracing::info!(repository = self.assignment.name, backup = %manifest.description.name, manifest.added_bytes, "backup stored");
+        let left_out = self.assignment.left_out.borrow_mut().remove(&id);
+        if let Some(reason) = left_out {
+            // The time of the backup stays recorded, so the warning lasts until the next interval's backup.
+            let error = format!(
+                "the backup is stored, but is from another time than those of the schedule's other volumes: {reason}"
+            );
+            self.assignment
+                .record(BackupOutcome::Stored(id, Err(error)))
+                .await?;
+        }
         Ok(())
     }
 

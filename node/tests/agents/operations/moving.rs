@@ -90,3 +90,30 @@ fn the_manual_leads_in_from_ceph_and_lvm_and_out_again() {
     assert!(fs::read(file("vm2-back")).unwrap() == data);
     assert_eq!(commands.next(), None);
 }
+
+/// Returns a stream that changes no block, and gives the disk a size of `bytes`.
+fn resizing_stream(from: &str, to: &str, bytes: u64) -> Vec<u8> {
+    let name =
+        |tag: u8, name: &str| [&[tag][..], &(name.len() as u32).to_le_bytes(), name.as_bytes()].concat();
+    let size = [&b"s"[..], &bytes.to_le_bytes(), b"e"].concat();
+    [b"rbd diff v1\n".to_vec(), name(b'f', from), name(b't', to), size].concat()
+}
+
+#[test]
+fn a_disk_may_shrink_within_its_last_block_with_data_and_no_further() {
+    let directory = folder();
+    let agents = cluster(directory.path(), 3, 128);
+    let file = directory.path().join("input");
+    let mut data = vec![7; 8192];
+    fs::write(&file, &data).unwrap();
+    expect(&agents, &format!("volume import {} v", file.display()), 0, "");
+    expect(&agents, "snapshot create v@a", 0, "");
+    let import = format!("volume import {} v --diff", file.display());
+    fs::write(&file, resizing_stream("a", "b", 4096)).unwrap();
+    expect(&agents, &import, 4, "has shrunk");
+    fs::write(&file, resizing_stream("a", "b", 4608)).unwrap();
+    expect(&agents, &import, 0, "since snapshot a");
+    data.truncate(4608);
+    data.resize(1 << 20, 0);
+    assert!(exported(&agents, "volume export v@b") == data);
+}

@@ -205,6 +205,69 @@ fn the_volumes_of_one_schedule_are_backed_up_as_they_were_at_one_time() {
     expect(&agents, "backup schedule list b", 0, "1d at 02:30 Europe/Berlin");
 }
 
+#[test]
+fn a_backup_with_known_damage_is_not_restored_in_place_without_consent() {
+    let directory = folder();
+    let agents = cluster(directory.path(), 3, 128);
+    let top = directory.path().display();
+    fs::write(directory.path().join("1.raw"), disk(1, 1)).unwrap();
+    expect(&agents, &format!("volume import {top}/1.raw v"), 0, "");
+    expect(&agents, &format!("backup create v -r {top}/nas"), 0, "");
+    shell(
+        directory.path(),
+        "truncate -s -1 $(find nas -type f -printf '%s %p\\n' | sort -n | tail -1 | cut -d' ' -f2)",
+    );
+    let verify = format!("backup verify -r {top}/nas");
+    assert!(!agents.weft(&super::words(&verify)).unwrap().status.success());
+    let restore = format!("backup restore v --into v -r {top}/nas");
+    expect(&agents, &restore, 4, "--skip-damaged");
+    assert!(exported(&agents, "volume export v") == disk(1, 1));
+}
+
+#[test]
+#[ignore = ".ci/full slow"]
+fn a_volume_that_misses_its_cut_is_reported_and_the_others_stay_together() {
+    let directory = folder();
+    let agents = cluster_with_repository(directory.path());
+    let top = directory.path().display();
+    for name in ["a", "b", "c"] {
+        expect(&agents, &format!("volume create {name} --size 1MiB"), 0, "");
+    }
+    fs::write(directory.path().join("1.raw"), disk(1, 1)).unwrap();
+    let wrong_checksum = "0".repeat(64);
+    let update = format!("volume import {top}/1.raw a --update --checksum sha256:{wrong_checksum}");
+    expect(&agents, &update, 4, "is partly changed");
+    let schedule = "backup schedule set --pool default -r nas --every 366d --keep 1";
+    expect(&agents, schedule, 0, "");
+    let backups = |agents: &Agents| {
+        let listed = json(agents, &format!("backup list -r {top}/nas"));
+        let all = listed.as_array().into_iter().flatten();
+        let complete = all.filter(|backup| backup["state"] == "complete");
+        Vec::from_iter(complete.map(|backup| backup["name"].clone()))
+    };
+    let has_others = |agents: &Agents| backups(agents).len() == 2;
+    agents.wait_until("b and c are backed up", has_others).unwrap();
+    let names = backups(&agents);
+    assert_eq!(names[0], names[1]);
+
+    expect(&agents, &format!("volume import {top}/1.raw a --update"), 0, "");
+    let has_all = |agents: &Agents| backups(agents).len() == 3;
+    agents.wait_until("a is backed up", has_all).unwrap();
+    let finding = |agents: &Agents| {
+        let health = json(agents, "health");
+        let mut checks = health["checks"].as_array()?.iter();
+        checks.find(|check| check["code"] == "backup_failed").cloned()
+    };
+    agents
+        .wait_until("health names the third backup", |agents| {
+            finding(agents).is_some()
+        })
+        .unwrap();
+    let finding = finding(&agents).unwrap();
+    assert_eq!(finding["subjects"], serde_json::json!(["a"]));
+    weft_message::assert_says!(finding["details"][0], "from another time");
+}
+
 #[track_caller]
 fn shell(directory: &Path, script: &str) {
     let output = Command::new("sh")
