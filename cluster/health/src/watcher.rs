@@ -264,7 +264,7 @@ impl Watcher {
             is_muted: is_muted || open.is_muted,
             ..open.clone()
         });
-        let (Some(first), Some(severity), false) = (causes.first(), severity, is_muted) else {
+        let Some((first, severity)) = causes.first().zip(severity).filter(|_| !is_muted) else {
             return unchanged;
         };
         let mut updates = 0;

@@ -158,7 +158,8 @@ impl VolumeUpdate {
     /// # Errors
     /// As [`Self::check_own`].
     pub async fn finish(&self) -> Result<()> {
-        let (volume, writer) = (self.volume.id, self.contents.writer);
+        let volume = self.volume.id;
+        let writer = self.contents.writer;
         self.client
             .propose(FillCommand::FinishUpdate { volume, writer }.into())
             .await

@@ -167,7 +167,8 @@ with_volume_options!(
 async fn restore(call: Call, given: Restore) -> Result<Task> {
     let backups = open(&call).await?;
     let options = given.options()?;
-    let (until, is_in_place) = (given.at.map(|at| at.0), given.into);
+    let until = given.at.map(|at| at.0);
+    let is_in_place = given.into;
     if is_in_place && (options != VolumeOptions::default() || given.no_filters || given.no_labels) {
         return Err(Failure::invalid(
             "with `into` the volume keeps its settings; leave out those of a new volume",

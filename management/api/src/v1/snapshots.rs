@@ -102,10 +102,9 @@ pub(super) fn operations() -> Vec<Operation> {
             "Delete several snapshots, or with dry_run count the data that only they hold",
             async |call, given: Deletion| {
                 let names = Vec::from_iter(given.snapshots.iter().map(|name| name.0.as_str()));
-                let (client, volume) = (call.client(), &call["volume"]);
                 Ok(Json(
-                    client
-                        .delete_snapshots(volume, &names, given.force, given.dry_run)
+                    call.client()
+                        .delete_snapshots(&call["volume"], &names, given.force, given.dry_run)
                         .await?,
                 ))
             },

@@ -24,7 +24,8 @@ pub(super) struct Part {
 
 impl Part {
     fn probe(file: &Path, number: Option<u32>, bytes: Range<u64>) -> anyhow::Result<Self> {
-        let (offset, size) = (bytes.start.to_string(), (bytes.end - bytes.start).to_string());
+        let offset = bytes.start.to_string();
+        let size = (bytes.end - bytes.start).to_string();
         let found = tools::output(
             "blkid",
             &[
