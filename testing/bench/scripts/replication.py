@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures replication between two sites on this machine: `measure.py PATH-OF-WEFT [PART...]`, as root.
+"""Measures replication between two sites on this machine: `replication.py PATH-OF-WEFT [PART...]`, as root.
 
 Reports only, with no thresholds. docs/performance.md has the method.
 """
@@ -146,7 +146,7 @@ class Bench:
 def main() -> None:
     parts = ["traffic", "delay", "memory", "hosts", "empty"]
     if len(sys.argv) < 2 or not set(sys.argv[2:]) <= set(parts):
-        sys.exit(f"usage: measure.py PATH-OF-WEFT [{'|'.join(parts)}]...")
+        sys.exit(f"usage: replication.py PATH-OF-WEFT [{'|'.join(parts)}]...")
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
         bench = Bench(Path(sys.argv[1]).resolve(), Path(directory), stack)
         for part in parts:
