@@ -35,6 +35,19 @@ pub fn checksum(offset: u64, contents: &[u8]) -> u32 {
     crc32c_scattered([&offset.to_le_bytes(), contents])
 }
 
+impl admin::WriteRequest {
+    /// Returns the value for its field `crc32c`.
+    #[must_use]
+    pub fn checksum(&self) -> u32 {
+        let numbers = self
+            .scattered
+            .iter()
+            .flat_map(|range| [range.offset, range.length]);
+        let ranges = Vec::from_iter(numbers.flat_map(u64::to_le_bytes));
+        crc32c_scattered([&self.offset.to_le_bytes(), &self.data[..], &ranges])
+    }
+}
+
 impl ReadReply {
     /// Packs the `contents` at `offset`.
     #[must_use]

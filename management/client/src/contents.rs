@@ -8,7 +8,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use weft_message::message;
-use weft_proto::contents::{checksum, is_zero};
+use weft_proto::contents::is_zero;
 use weft_proto::grpc::admin::data_client::DataClient;
 use weft_proto::grpc::admin::{ListChangesRequest, Range, ReadRequest, WriteRequest};
 use weft_proto::id::{SnapshotId, VolumeId};
@@ -34,6 +34,14 @@ pub struct ByteRange {
     pub offset: u64,
     /// The length of the range, a multiple of 4096.
     pub length: u64,
+}
+
+fn on_the_wire(ranges: &[ByteRange]) -> Vec<Range> {
+    Vec::from_iter(
+        ranges
+            .iter()
+            .map(|&ByteRange { offset, length }| Range { offset, length }),
+    )
 }
 
 /// An open volume or snapshot. When the volume's owner changes, calls go to the new owner.
@@ -202,10 +210,7 @@ impl Contents {
     /// must be at level 9: an older owner would read another range.
     pub async fn read_scattered(&self, ranges: &[ByteRange]) -> Result<Vec<u8>> {
         let length = ranges.iter().map(|range| range.length).sum();
-        let ranges = ranges
-            .iter()
-            .map(|&ByteRange { offset, length }| Range { offset, length });
-        self.read_ranges(ByteRange { offset: 0, length }, ranges.collect())
+        self.read_ranges(ByteRange { offset: 0, length }, on_the_wire(ranges))
             .await
     }
 
@@ -235,19 +240,31 @@ impl Contents {
     /// # Errors
     /// `Refused` for a snapshot, for a volume that is attached or locked, or if the pool is full.
     pub async fn write(&self, offset: u64, data: Vec<u8>) -> Result<()> {
+        self.write_ranges(offset, Vec::new(), data).await
+    }
+
+    /// Like [`Self::write`], for `data` that fills `ranges` one after the other. The cluster must be at level 9: an older owner
+    /// would write another range.
+    pub async fn write_scattered(&self, ranges: &[ByteRange], data: Vec<u8>) -> Result<()> {
+        self.write_ranges(0, on_the_wire(ranges), data).await
+    }
+
+    async fn write_ranges(&self, offset: u64, scattered: Vec<Range>, data: Vec<u8>) -> Result<()> {
         if self.snapshot.is_some() {
             return Err(Error::refused(format!(
                 "{} is a snapshot, and never changes",
                 self.name
             )));
         }
-        let request = WriteRequest {
+        let mut request = WriteRequest {
             volume_id: self.volume.0,
             offset,
-            crc32c: Some(checksum(offset, &data)),
+            crc32c: None,
             data,
             writer: self.writer,
+            scattered,
         };
+        request.crc32c = Some(request.checksum());
         let write = |mut owner: DataClient<Channel>| {
             let request = request.clone();
             async move { owner.write(request).await }

@@ -92,13 +92,19 @@ impl Update {
             start = range.end;
             run[0].map(|_| range)
         });
-        let writes = stream::iter(runs).map(|run| {
-            self.written_bytes.update(|bytes| bytes + run.len() as u64);
-            self.volume
-                .contents()
-                .write(offset + run.start as u64, wanted[run].to_vec())
-        });
-        writes.buffer_unordered(DEPTH / 2).try_collect().await
+        let mut data = Vec::new();
+        let ranges = Vec::from_iter(runs.map(|run| {
+            data.extend_from_slice(&wanted[run.clone()]);
+            ByteRange {
+                offset: offset + run.start as u64,
+                length: run.len() as u64,
+            }
+        }));
+        if ranges.is_empty() {
+            return Ok(());
+        }
+        self.written_bytes.update(|bytes| bytes + data.len() as u64);
+        self.volume.contents().write_scattered(&ranges, data).await
     }
 
     /// Applies `change` to whole blocks within one chunk.

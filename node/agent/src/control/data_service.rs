@@ -9,11 +9,11 @@ use std::time::Duration;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
-use weft_block::{BlockError, Device, Durability, Io};
+use weft_block::{BlockError, Device, Durability};
 use weft_common::data_thread::DataThread;
 use weft_encryption::VolumeKey;
 use weft_metadata::access::Origin;
-use weft_proto::contents::{checksum, is_zero};
+use weft_proto::contents::is_zero;
 use weft_proto::dedup::{CONTENTS_MAX, FINGERPRINTS_MAX};
 use weft_proto::filter::FilterSpec;
 use weft_proto::grpc::admin::data_server::Data;
@@ -397,15 +397,19 @@ impl Data for DataService {
     async fn write(&self, request: Request<WriteRequest>) -> Result<Response<WriteReply>, Status> {
         let (origin, request) = (Origin::of(&request), request.into_inner());
         let range = blocks(request.offset, request.data.len() as u64)?;
-        if request
-            .crc32c
-            .is_some_and(|crc| crc != checksum(request.offset, &request.data))
-        {
+        if request.crc32c.is_some_and(|crc| crc != request.checksum()) {
             tracing::warn!(
                 volume = request.volume_id,
                 "the data of a write has arrived damaged; check the network"
             );
             return Err(Status::unavailable("the data has arrived damaged"));
+        }
+        let mut ranges = data_ranges(&request.scattered).map_err(Status::invalid_argument)?;
+        ranges.extend(Some(range).filter(|range| range.count > 0 && request.scattered.is_empty()));
+        if ranges.iter().map(|range| range.count).sum::<u64>() != range.count {
+            return Err(Status::invalid_argument(
+                "the data has another length than its ranges",
+            ));
         }
         let in_flight = Arc::clone(&self.writes);
         let write = move |shard: &Shard, engine: Engine, volume: &Volume| {
@@ -434,19 +438,28 @@ impl Data for DataService {
                 )));
             }
             let device = live_device(shard, &engine, volume)?;
-            let written = if range.count == 0 {
-                Io::ready(Ok(()))
-            } else if volume.services.update.is_some() && is_zero(&request.data) {
-                device.write_zeroes(range, true, Durability::Durable)
-            } else {
+            let deallocates = |data: &[u8]| volume.services.update.is_some() && is_zero(data);
+            if range.count > 0 && !deallocates(&request.data) {
                 engine
                     .check_room_for_copy()
                     .map_err(|error| Status::failed_precondition(error.to_string()))?;
-                device.write(range.start, &[request.data.into()], Durability::Durable)
+            }
+            let mut rest = weft_buffer::Bytes::from(request.data);
+            let submit = |range: LbaRange| {
+                let data = rest.split_to((range.count * BLOCK) as usize);
+                if deallocates(&data) {
+                    device.write_zeroes(range, true, Durability::Durable)
+                } else {
+                    device.write(range.start, &[data], Durability::Durable)
+                }
             };
+            let written = futures_util::future::join_all(ranges.into_iter().map(submit));
             let running = in_flight.begin(volume.id, request.writer);
             Ok(async move {
-                written.await.map_err(of_block_error)?;
+                written
+                    .await
+                    .into_iter()
+                    .try_for_each(|result| result.map_err(of_block_error))?;
                 drop(running);
                 engine
                     .account_for_copy()
