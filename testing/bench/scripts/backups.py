@@ -77,7 +77,7 @@ class Bench:
             for name in ("full", f"increment{INCREMENTS}"):
                 backup = f"{self.volume}@{name}"
                 copy = f"{self.volume}-{name}-{number}"
-                commands = {
+                commands: dict[str, list[object]] = {
                     "restore": ["restore", backup, copy, "--ec", "2+1"],
                     "export": ["export", backup, exported, "--force"],
                     "restore --into": ["restore", backup, "--into", self.volume],
