@@ -1,7 +1,7 @@
 //! Cuts: the volumes that one schedule covers get their snapshots at one point in time, and are then backed up one by one.
 
 use weft_client::Result;
-use weft_proto::id::SnapshotId;
+use weft_proto::id::{SnapshotId, VolumeId};
 use weft_state::map::{Phase, Volume};
 use weft_state::services::{GROUP_VOLUMES_MAX, Purpose, Snapshot};
 
@@ -93,6 +93,38 @@ impl Work {
         groups
     }
 
+    /// Returns the cuts of `volume` that are newer than its last backup.
+    fn unstored<'a>(
+        &self,
+        volume: &'a Volume,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = (SnapshotId, &'a Snapshot)> {
+        let status = volume.services.backups.get(&self.assignment.name);
+        let last_at = status.and_then(|status| status.last_at);
+        cuts(volume, prefix).filter(move |(_, cut)| Some(cut.created_at) > last_at)
+    }
+
+    /// Returns the members of `group` that wait until the others have stored the last cut, or `None` if the next cut is due.
+    /// The group does not wait for a volume that fails, nor for a first backup that `is_running`, which may take days.
+    pub(super) fn ahead(
+        &self,
+        group: &[&Volume],
+        is_running: impl Fn(VolumeId) -> bool,
+    ) -> Option<Vec<VolumeId>> {
+        let prefix = prefix_of(&self.repository);
+        let (behind, ahead): (Vec<&Volume>, _) = group
+            .iter()
+            .partition(|volume| self.unstored(volume, &prefix).next().is_some());
+        let is_awaited = |volume: &&Volume| {
+            let status = volume.services.backups.get(&self.assignment.name);
+            let is_first = status.is_none_or(|status| status.last_at.is_none());
+            let has_failed = status.is_some_and(|status| status.error.is_some());
+            is_ready(volume) && !has_failed && !(is_first && is_running(volume.id))
+        };
+        let waiting = ahead.iter().map(|volume| volume.id);
+        behind.iter().any(is_awaited).then(|| waiting.collect())
+    }
+
     /// Remembers why `volumes` have missed their cut, or with `None` that they have not.
     pub(super) fn note_cut(&self, volumes: &[&Volume], failure: Option<impl ToString>) {
         let mut left_out = self.assignment.left_out.borrow_mut();
@@ -109,13 +141,9 @@ impl Work {
         let client = &self.assignment.client;
         let prefix = prefix_of(&self.repository);
         for volume in group {
-            let last_at = volume
-                .services
-                .backups
-                .get(&self.assignment.name)
-                .and_then(|status| status.last_at);
-            let unused = cuts(volume, &prefix)
-                .filter(|(_, cut)| Some(cut.created_at) > last_at && cut.holds.is_empty());
+            let unused = self
+                .unstored(volume, &prefix)
+                .filter(|(_, cut)| cut.holds.is_empty());
             // Cuts would pile up on a volume whose backups are slow. The first may belong to an interrupted backup.
             for (id, _) in unused.skip(1) {
                 client.retire_snapshot(volume.id, id).await?;

@@ -157,8 +157,8 @@ impl Runner<'_> {
                 .is_none_or(|(since, pause)| since.elapsed() >= *pause)
     }
 
-    /// Returns the tasks that can start now, and the backups that have to wait for room.
-    fn due(&self, map: &ClusterMap, now: u64) -> (Vec<Task>, Vec<VolumeId>) {
+    /// Returns the tasks that can start now, and the backups that have to wait for room. Volumes that are `uncut` have neither.
+    fn due(&self, map: &ClusterMap, now: u64, uncut: &HashSet<VolumeId>) -> (Vec<Task>, Vec<VolumeId>) {
         let wants_prune = self.is_prune_due && self.may_start(Task::Prune);
         let mut backups =
             Vec::from_iter(self.assignment.volumes(map).filter(|(volume, schedule, status)| {
@@ -170,6 +170,7 @@ impl Runner<'_> {
                 status.last_at.is_none_or(|at| !schedule.is_current(at, now))
                     && self.may_start(Task::Backup(volume.id))
                     && !awaits_prune
+                    && !uncut.contains(&volume.id)
             }));
         backups.sort_by_key(|(_, _, status)| status.last_at);
         let running = self
@@ -222,7 +223,7 @@ impl Runner<'_> {
             .left_out
             .borrow_mut()
             .retain(|volume, _| map.volumes.contains_key(volume));
-        let (mut due, mut waiting) = self.due(&map, now);
+        let (mut due, mut waiting) = self.due(&map, now, &HashSet::new());
         // Opening the repository again tells a long task from a task that hangs.
         let may_hang = !self.running.is_empty() && self.opened_at.elapsed() >= RESPONSE_MAX;
         let is_needed = !due.is_empty() || may_hang || status.error.is_some() || status.id.is_none();
@@ -240,8 +241,7 @@ impl Runner<'_> {
         });
         if due.iter().any(|task| matches!(task, Task::Backup(_))) {
             let uncut = self.cut(&work).await;
-            due.retain(|task| !matches!(task, Task::Backup(volume) if uncut.contains(volume)));
-            waiting.retain(|volume| !uncut.contains(volume));
+            (due, waiting) = self.due(&work.map, now, &uncut);
         }
         self.waiting = waiting
             .into_iter()
@@ -258,6 +258,11 @@ impl Runner<'_> {
     async fn cut(&mut self, work: &Work) -> HashSet<VolumeId> {
         let mut uncut = HashSet::new();
         for mut group in work.uncut_groups() {
+            // Otherwise a round that outlasts its interval would leave no cut that all volumes have.
+            if let Some(ahead) = work.ahead(&group, |volume| self.is_running(Task::Backup(volume))) {
+                uncut.extend(ahead);
+                continue;
+            }
             // A cut holds the writes of all its volumes, so it must not include one that is not served.
             let wait = Task::Wait(group[0].id);
             if group.iter().all(|volume| cut::is_ready(volume)) {

@@ -120,6 +120,58 @@ fn an_increment_has_only_the_changed_blocks_and_comes_back_as_an_image_and_in_pl
     );
 }
 
+/// Returns the names of the complete backups that so many `volumes` have.
+fn shared_backups(agents: &Agents, place: &str, volumes: usize) -> Vec<String> {
+    let mut counts = BTreeMap::<String, usize>::new();
+    let listed = json(agents, &format!("backup list {place}"));
+    let all = listed.as_array().into_iter().flatten();
+    for backup in all.filter(|backup| backup["state"] == "complete") {
+        *counts
+            .entry(backup["name"].as_str().unwrap().to_owned())
+            .or_default() += 1;
+    }
+    counts.retain(|_, count| *count == volumes);
+    counts.into_keys().collect()
+}
+
+#[test]
+#[ignore = ".ci/full slow"]
+fn rounds_that_outlast_their_interval_still_share_their_cuts() {
+    let directory = folder();
+    let agents = cluster_with_repository(directory.path());
+    let place = format!("-r {}", directory.path().join("nas").display());
+    let subnqns = ["a", "b", "c", "d", "e", "f"].map(|name| {
+        expect(&agents, &format!("volume create {name} --size 2MiB"), 0, "");
+        attach(&agents, name)
+    });
+    let schedule = "backup schedule set --pool default -r nas --keep 9 --every 5s --max-bandwidth 1MiB/s";
+    on_host(async {
+        let mut devices = Vec::new();
+        for subnqn in &subnqns {
+            devices.push(connect(&agents, subnqn).await);
+        }
+        // Each round of backups has 12 MiB to store.
+        for round in 1..=120 {
+            for (index, device) in (0..).zip(&devices) {
+                for chunk in 0..16 {
+                    write_chunk(device, chunk, 10 * round + index).await.unwrap();
+                }
+            }
+            if round == 1 {
+                expect(&agents, schedule, 0, "");
+            }
+            if shared_backups(&agents, &place, devices.len()).len() >= 3 {
+                return;
+            }
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        }
+        panic!(
+            "no three cuts are stored whole: {}",
+            json(&agents, &format!("backup list {place}"))
+        );
+    });
+}
+
 #[test]
 fn the_volumes_of_one_schedule_are_backed_up_as_they_were_at_one_time() {
     let directory = folder();
@@ -142,26 +194,7 @@ fn the_volumes_of_one_schedule_are_backed_up_as_they_were_at_one_time() {
         0,
         "at most 50",
     );
-    let complete = || {
-        let mut counts = BTreeMap::<String, usize>::new();
-        let listed = json(&agents, &format!("backup list {place}"));
-        for backup in listed
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter(|backup| backup["state"] == "complete")
-        {
-            *counts
-                .entry(backup["name"].as_str().unwrap().to_owned())
-                .or_default() += 1;
-        }
-        Vec::from_iter(
-            counts
-                .into_iter()
-                .filter(|(_, count)| *count == names.len())
-                .map(|(name, _)| name),
-        )
-    };
+    let complete = || shared_backups(&agents, &place, names.len());
     let is_over = std::sync::atomic::AtomicBool::new(false);
     let rounds = std::thread::scope(|scope| {
         // Each transaction reaches the log before the database.
