@@ -160,6 +160,7 @@ impl Services {
             snapshots: former.snapshots.into_iter().map(keep_settings).collect(),
             last_snapshot: self.last_snapshot.max(former.last_snapshot),
             revert: former.revert,
+            update: former.update,
             base: former.base,
             flattening: former.flattening,
             was_compressed: self.was_compressed || former.was_compressed,

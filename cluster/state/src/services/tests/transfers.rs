@@ -316,7 +316,12 @@ fn a_half_updated_volume_gets_neither_hosts_nor_snapshots() {
         },
         "revert a@s",
     );
+    let torn = cluster.services(volume).clone();
     cluster.accept(finish(2).into());
+    let whole = cluster.services(volume).clone();
+    // A rewind brings the mark back with the half-written contents, and takes the mark away with them.
+    assert!(whole.clone().with_contents_of(torn.clone()).is_in_flux());
+    assert!(!torn.with_contents_of(whole).is_in_flux());
     assert_eq!(cluster.accept(finish(2).into()), Reply::Unchanged);
     cluster.refuses(finish(1), "taken volume a over");
     cluster.accept(attach);
