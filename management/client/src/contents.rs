@@ -130,6 +130,12 @@ impl Contents {
         }
     }
 
+    /// Returns the volume's ID, which a rename does not change.
+    #[must_use]
+    pub fn volume_id(&self) -> VolumeId {
+        self.volume
+    }
+
     /// Returns the size that the volume or snapshot had when it was opened.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
@@ -323,6 +329,10 @@ impl Contents {
         });
         let volume = volume
             .ok_or_else(|| Error::new(ErrorKind::NotFound, format!("{} has been deleted", self.name)))?;
+        // An owner cannot tell a writer that was replaced from one that it has yet to learn of, so it only says "not yet".
+        if self.writer != 0 && volume.services.filling.is_none() {
+            volume.check_updated_by(self.writer)?;
+        }
         let node = volume.phase.owner().and_then(|owner| map.nodes.get(&owner.node));
         let address = &node
             .ok_or_else(|| Error::unreachable("it has no owner"))?

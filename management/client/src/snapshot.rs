@@ -218,10 +218,19 @@ impl Client {
             .iter()
             .map(|volume| Ok(volume_named(&map, volume.as_ref())?.id));
         let ids: Vec<VolumeId> = ids.collect::<Result<_>>()?;
+        let taken = self.snapshot_volumes(&ids, name).await?;
+        Ok(taken.into_iter().map(|(_, info)| info).collect())
+    }
+
+    /// Like [`Self::create_snapshots`], for a long operation, during which another volume may get a volume's name.
+    pub async fn snapshot_volumes(
+        &self,
+        ids: &[VolumeId],
+        name: &str,
+    ) -> Result<Vec<(SnapshotId, SnapshotInfo)>> {
         let create = |new| ServiceCommand::CreateSnapshot(new).into();
         let delete = |volume, snapshot| ServiceCommand::DeleteSnapshot { volume, snapshot }.into();
-        let taken = self.take_snapshots(&ids, name, create, delete).await?;
-        Ok(taken.into_iter().map(|(_, info)| info).collect())
+        self.take_snapshots(ids, name, create, delete).await
     }
 
     /// Implements [`Self::create_snapshots`]. `create` and `delete` build the commands; `delete` is used after a timeout.

@@ -4,7 +4,7 @@ use weft_message::{Reason, message};
 use weft_state::Feature;
 use weft_state::map::Volume;
 use weft_state::model::Operation;
-use weft_state::services::{FillCommand, ServiceCommand};
+use weft_state::services::FillCommand;
 use weft_state::{Command, Scope};
 
 use crate::snapshot::snapshot_named;
@@ -59,13 +59,7 @@ impl Client {
         let mut volume = self.updatable_volume(name).await?;
         let former = match (former, volume.services.update) {
             (Former::Take(_), Some(update)) => update.former,
-            (Former::Take(snapshot), None) => {
-                let create = |new| ServiceCommand::CreateSnapshot(new).into();
-                let delete = |volume, snapshot| ServiceCommand::DeleteSnapshot { volume, snapshot }.into();
-                self.take_snapshots(&[volume.id], snapshot, create, delete)
-                    .await?[0]
-                    .0
-            }
+            (Former::Take(snapshot), None) => self.snapshot_volumes(&[volume.id], snapshot).await?[0].0,
             (Former::Existing(snapshot), update) => {
                 let (id, _) = snapshot_named(&volume, snapshot)?;
                 if update.is_some_and(|update| update.former == id) {
@@ -128,24 +122,27 @@ impl VolumeUpdate {
         self.former.as_deref()
     }
 
-    /// Checks that this is still the volume's update.
+    /// Returns the volume as it is now, if this is still its update.
     ///
     /// # Errors
     /// `Refused` if the volume was reverted meanwhile, or another update has taken over.
-    pub async fn check_own(&self) -> Result<()> {
+    pub async fn volume(&self) -> Result<Volume> {
         let map = self.client.map_of(&Scope::of([self.volume.id])).await?;
-        let volume = map.volumes.get(&self.volume.id);
+        let volume = map.volumes.get(&self.volume.id).cloned();
         let volume =
             volume.ok_or_else(|| Error::refused(format!("volume {} has been deleted", self.volume.name)))?;
-        Ok(volume.check_updated_by(self.contents.writer)?)
+        volume.check_updated_by(self.contents.writer)?;
+        Ok(volume)
     }
 
-    /// Makes the volume larger.
+    /// Gives the volume at least this size.
     ///
     /// # Errors
-    /// As [`Self::check_own`], and `Refused` above the largest size.
+    /// As [`Self::volume`], and `Refused` above the largest size.
     pub async fn grow(&self, size_bytes: u64) -> Result<()> {
-        self.check_own().await?;
+        if self.volume().await?.size_bytes >= size_bytes {
+            return Ok(());
+        }
         let volume = self.volume.id;
         self.client
             .propose(Command::ResizeVolume { volume, size_bytes })
@@ -156,7 +153,7 @@ impl VolumeUpdate {
     /// Opens the volume again.
     ///
     /// # Errors
-    /// As [`Self::check_own`].
+    /// As [`Self::volume`].
     pub async fn finish(&self) -> Result<()> {
         let volume = self.volume.id;
         let writer = self.contents.writer;

@@ -89,7 +89,7 @@ pub async fn import(
     for snapshot in header.from.iter().chain(&header.to) {
         validate::name("snapshot name", snapshot)?;
     }
-    if let Some(from) = &header.from {
+    let id = if let Some(from) = &header.from {
         if *options != VolumeOptions::default() || block_bytes.is_some() {
             return Err(Error::invalid(format!(
                 "{label} changes an existing volume; leave out the options for a new one"
@@ -120,6 +120,7 @@ pub async fn import(
             update.abandon(observer).await;
         }
         updated?;
+        update.volume_id()
     } else {
         import::check_name(client, name).await?;
         let image = Image {
@@ -133,9 +134,10 @@ pub async fn import(
             import.abandon(observer).await;
             return Err(error);
         }
-    }
+        import.volume_id()
+    };
     if let Some(to) = &header.to {
-        client.create_snapshots(&[name], to).await?;
+        client.snapshot_volumes(&[id], to).await?;
     }
     Ok(Diff::new(name, header))
 }

@@ -5,6 +5,7 @@ use weft_client::{
     CHUNK_BYTES, Client, Error, Result, UnfinishedVolume, VolumeOptions, VolumeSpec, format_bytes, validate,
 };
 use weft_message::{Message, Reason, message};
+use weft_proto::id::VolumeId;
 
 use crate::{DEPTH, Log, Observer};
 
@@ -145,6 +146,10 @@ impl<'a> Import<'a> {
             observer.progress(offset, self.image.bytes);
         }
         self.finish(offset).await
+    }
+
+    pub(crate) fn volume_id(&self) -> VolumeId {
+        self.volume.contents().volume_id()
     }
 
     fn refused(&self, problem: impl Into<Message>) -> Error {

@@ -10,6 +10,7 @@ use serde::Serialize;
 use weft_client::{ByteRange, CHUNK_BYTES, Client, Error, ErrorKind, Former, Result, VolumeUpdate};
 use weft_message::message;
 use weft_proto::contents::is_zero;
+use weft_proto::id::VolumeId;
 use weft_proto::units::BLOCK_BYTES;
 
 use crate::{DEPTH, Observer};
@@ -65,6 +66,10 @@ impl Update {
             listed: VecDeque::new(),
             unlisted: Some(0),
         })
+    }
+
+    pub(crate) fn volume_id(&self) -> VolumeId {
+        self.volume.contents().volume_id()
     }
 
     pub(crate) fn size_bytes(&self) -> u64 {
@@ -190,15 +195,12 @@ impl Update {
 
     /// Tells the user how to resume or undo the update, unless a revert or another update has replaced it.
     pub(crate) async fn abandon(&self, observer: &dyn Observer) {
-        if self
-            .volume
-            .check_own()
-            .await
-            .is_err_and(|error| error.kind() == ErrorKind::Refused)
-        {
-            return;
-        }
-        let (name, former) = (&self.name, self.volume.former().unwrap_or("SNAPSHOT"));
+        let name = match self.volume.volume().await {
+            Ok(volume) => volume.name,
+            Err(error) if error.kind() == ErrorKind::Refused => return,
+            Err(_) => self.name.clone(),
+        };
+        let former = self.volume.former().unwrap_or("SNAPSHOT");
         observer.note(&message!(
             "volume {name} is partly changed, and admits no host; run the command again, or go back with `weft snapshot \
              revert {name}@{former}`"

@@ -1,7 +1,11 @@
 //! Moving into Weft and out again, as the manual says.
 
 use std::fs;
+use std::io::Write as _;
 use std::path::Path;
+use std::process::{Output, Stdio};
+
+use weft_node::local_cluster::Agents;
 
 use super::restores::{disk, exported};
 use super::{expect, json};
@@ -116,4 +120,59 @@ fn a_disk_may_shrink_within_its_last_block_with_data_and_no_further() {
     data.truncate(4608);
     data.resize(1 << 20, 0);
     assert!(exported(&agents, "volume export v@b") == data);
+}
+
+/// Runs `command` on `input`, whose last byte arrives after the volume v is closed and the `others` have run.
+fn update_beside(agents: &Agents, command: &str, input: &[u8], others: &[&str]) -> Output {
+    let mut command = agents.command(&super::words(command));
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let mut update = command.spawn().unwrap();
+    let mut pipe = update.stdin.take().unwrap();
+    let (early, late) = input.split_at(input.len() - 1);
+    pipe.write_all(early).unwrap();
+    let is_closed = |agents: &Agents| {
+        agents
+            .weft_ok(&["volume", "show", "v"])
+            .unwrap()
+            .contains("unfinished")
+    };
+    agents.wait_until("the update has begun", is_closed).unwrap();
+    for other in others {
+        expect(agents, other, 0, "");
+    }
+    pipe.write_all(late).unwrap();
+    drop(pipe);
+    update.wait_with_output().unwrap()
+}
+
+#[test]
+#[ignore = ".ci/full slow"]
+fn an_update_meets_a_resize_a_revert_and_a_rename() {
+    let directory = folder();
+    let agents = cluster(directory.path(), 3, 256);
+    expect(&agents, "volume create v --size 1MiB", 0, "");
+    let update = "volume import - v --update --force";
+    let mut data = disk(34, 1);
+    let resized = update_beside(&agents, update, &data, &["volume resize v --size 40MiB"]);
+    assert!(resized.status.success(), "{resized:?}");
+    data.resize(40 << 20, 0);
+    assert!(exported(&agents, "volume export v") == data);
+
+    expect(&agents, "snapshot create v@a", 0, "");
+    let reverted = update_beside(&agents, update, &disk(34, 2), &["snapshot revert v@a --yes"]);
+    weft_message::assert_says!(String::from_utf8(reverted.stderr).unwrap(), "taken volume v over");
+    assert!(exported(&agents, "volume export v") == data);
+
+    let mut stream = resizing_stream("a", "b", 40 << 20);
+    stream.pop();
+    stream.extend([&b"z"[..], &0_u64.to_le_bytes(), &4096_u64.to_le_bytes(), b"e"].concat());
+    let others = ["volume rename v w", "volume create v --size 1MiB"];
+    let renamed = update_beside(&agents, "volume import - v --diff", &stream, &others);
+    assert!(renamed.status.success(), "{renamed:?}");
+    data[..4096].fill(0);
+    assert!(exported(&agents, "volume export w@b") == data);
+    assert_eq!(json(&agents, "snapshot list v"), serde_json::json!([]));
 }
