@@ -82,6 +82,24 @@ fn one_line(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 
+/// Why a letter has not arrived.
+#[derive(Debug)]
+pub struct Failure {
+    /// The reason, for people.
+    pub reason: String,
+    /// Whether the server has taken the letter for some recipients. A repetition would reach those twice.
+    pub is_partial: bool,
+}
+
+impl<T: Into<String>> From<T> for Failure {
+    fn from(reason: T) -> Self {
+        Self {
+            reason: reason.into(),
+            is_partial: false,
+        }
+    }
+}
+
 /// Delivers letters, and keeps its HTTP connections.
 #[derive(Debug, Default)]
 pub struct Courier {
@@ -93,10 +111,10 @@ impl Courier {
     ///
     /// # Errors
     /// Why the server has not taken the letter.
-    pub async fn deliver(&self, channel: &Channel, letter: &Letter) -> Result<(), String> {
+    pub async fn deliver(&self, channel: &Channel, letter: &Letter) -> Result<(), Failure> {
         match channel {
-            Channel::Webhook(url) => self.http.post(url, letter).await,
-            Channel::Heartbeat(url) => self.http.fetch(url).await,
+            Channel::Webhook(url) => Ok(self.http.post(url, letter).await?),
+            Channel::Heartbeat(url) => Ok(self.http.fetch(url).await?),
             Channel::Mail(settings) => {
                 let settings = settings.clone();
                 let letter = letter.clone();
@@ -104,7 +122,7 @@ impl Courier {
                 // A server that sends one byte at a time meets no timeout of a single step.
                 match tokio::time::timeout(6 * TIMEOUT, sent).await {
                     Ok(sent) => sent.map_err(|error| error.to_string())?,
-                    Err(_) => Err("the server has not finished within a minute".to_owned()),
+                    Err(_) => Err("the server has not finished within a minute".into()),
                 }
             }
         }

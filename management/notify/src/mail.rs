@@ -1,14 +1,16 @@
 //! Mail over SMTP.
 
+use lettre::address::Envelope;
 use lettre::message::Mailbox;
 use lettre::message::header::ContentType;
 use lettre::transport::smtp::authentication::Credentials;
+use lettre::transport::smtp::response::Category;
 use lettre::{SmtpTransport, Transport as _};
 use url::Url;
 use weft_message::{Message, message};
 use weft_state::notifications::Mail;
 
-use crate::{Letter, TIMEOUT};
+use crate::{Failure, Letter, TIMEOUT};
 
 /// How a connection is protected.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -69,8 +71,8 @@ pub(crate) fn check(mail: &Mail) -> Result<String, Message> {
     Ok(format!("{} through {}", mail.to.join(", "), mail.server))
 }
 
-/// Blocks until the server has taken the mail.
-pub(crate) fn send(mail: &Mail, letter: &Letter) -> Result<(), String> {
+/// Blocks until the server has taken the mail. Each recipient has an envelope, so that a rejected address stops no other.
+pub(crate) fn send(mail: &Mail, letter: &Letter) -> Result<(), Failure> {
     let server = Server::parse(&mail.server)?;
     let mut message = lettre::Message::builder().from(mailbox(&mail.from)?);
     for address in &mail.to {
@@ -90,9 +92,30 @@ pub(crate) fn send(mail: &Mail, letter: &Letter) -> Result<(), String> {
     if let Some((user, password)) = &mail.login {
         transport = transport.credentials(Credentials::new(user.clone(), password.expose().to_owned()));
     }
-    transport
-        .build()
-        .send(&message)
-        .map(drop)
-        .map_err(|error| error.to_string())
+    let transport = transport.build();
+    let sender = message.envelope().from();
+    let recipients = message.envelope().to();
+    let mut rejections = Vec::new();
+    for recipient in recipients {
+        let envelope = Envelope::new(sender.cloned(), vec![recipient.clone()]);
+        let envelope = envelope.map_err(|error| error.to_string())?;
+        let Err(error) = transport.send_raw(&envelope, &message.formatted()) else {
+            continue;
+        };
+        // A failed connection or login concerns all recipients.
+        if error
+            .status()
+            .is_none_or(|code| code.category != Category::MailSystem)
+        {
+            return Err(error.to_string().into());
+        }
+        rejections.push(format!("{recipient}: {error}"));
+    }
+    if rejections.is_empty() {
+        return Ok(());
+    }
+    Err(Failure {
+        reason: rejections.join("; "),
+        is_partial: rejections.len() < recipients.len(),
+    })
 }

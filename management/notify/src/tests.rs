@@ -73,7 +73,8 @@ async fn a_redirection_and_a_refusal_fail_without_a_secret() {
         let error = Courier::default()
             .deliver(&channel, &letter(&[]))
             .await
-            .unwrap_err();
+            .unwrap_err()
+            .reason;
         assert!(error.ends_with(status) && !error.contains("secret"), "{error}");
         server.join().unwrap();
         assert!(!check(&channel).unwrap().contains("secret"));
@@ -89,11 +90,11 @@ fn mail(server: String, has_login: bool) -> Channel {
     })
 }
 
-/// Returns the address of a mail server without TLS, and the thread that returns the client's lines.
-fn mail_server() -> (std::net::SocketAddr, JoinHandle<Vec<String>>) {
+/// Returns the address of a mail server without TLS, and the thread that returns the client's lines of so many `connections`.
+fn mail_server(connections: usize) -> (std::net::SocketAddr, JoinHandle<Vec<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    let server = std::thread::spawn(move || {
+    let serve = move |_| {
         let mut client = listener.accept().unwrap().0;
         client.write_all(b"220 ready\r\n").unwrap();
         let mut lines = Vec::new();
@@ -105,6 +106,7 @@ fn mail_server() -> (std::net::SocketAddr, JoinHandle<Vec<String>>) {
             is_in_data &= line != ".";
             let reply = match &*line {
                 _ if is_in_data => "",
+                "RCPT TO:<gone@example.org>" => "550 no such user\r\n",
                 "DATA" => "354 go on\r\n",
                 _ if line.starts_with("EHLO") => "250-hello\r\n250 AUTH PLAIN\r\n",
                 _ => "250 ok\r\n",
@@ -114,13 +116,14 @@ fn mail_server() -> (std::net::SocketAddr, JoinHandle<Vec<String>>) {
             lines.push(line);
         }
         lines
-    });
+    };
+    let server = std::thread::spawn(move || (0..connections).flat_map(serve).collect());
     (address, server)
 }
 
 #[tokio::test]
 async fn a_mail_has_its_headers_and_no_others() {
-    let (address, server) = mail_server();
+    let (address, server) = mail_server(1);
     let channel = mail(format!("smtp+plain://{address}"), false);
     Courier::default()
         .deliver(&channel, &letter(&["full"]))
@@ -141,8 +144,27 @@ async fn a_mail_has_its_headers_and_no_others() {
 }
 
 #[tokio::test]
+async fn a_rejected_address_is_named_and_stops_no_other() {
+    for (to, mails) in [(&["gone", "ops"][..], 1), (&["gone"], 0)] {
+        let (address, server) = mail_server(to.len());
+        let channel = Channel::Mail(Mail {
+            server: format!("smtp+plain://{address}"),
+            login: None,
+            from: "weft@example.org".to_owned(),
+            to: to.iter().map(|name| format!("{name}@example.org")).collect(),
+        });
+        let sent = Courier::default().deliver(&channel, &letter(&[])).await;
+        let failure = sent.unwrap_err();
+        assert!(failure.reason.starts_with("gone@example.org: "), "{failure:?}");
+        assert_eq!(failure.is_partial, mails > 0);
+        let lines = server.join().unwrap();
+        assert_eq!(lines.iter().filter(|line| *line == "DATA").count(), mails);
+    }
+}
+
+#[tokio::test]
 async fn a_password_is_never_sent_without_tls() {
-    let (address, server) = mail_server();
+    let (address, server) = mail_server(1);
     assert_says!(
         check(&mail(format!("smtp+plain://{address}"), true)).unwrap_err(),
         "unencrypted"
@@ -152,7 +174,7 @@ async fn a_password_is_never_sent_without_tls() {
         .deliver(&channel, &letter(&[]))
         .await
         .unwrap_err();
-    assert_says!(error, "STARTTLS");
+    assert_says!(error.reason, "STARTTLS");
     assert!(
         server
             .join()

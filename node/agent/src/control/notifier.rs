@@ -19,7 +19,7 @@ use weft_common::supervisor;
 use weft_health::Watcher;
 use weft_metadata::client::MetadataClient;
 use weft_metadata::service::Monitor;
-use weft_notify::{Courier, Letter};
+use weft_notify::{Courier, Failure, Letter};
 use weft_proto::id::NodeId;
 use weft_security::Identity;
 use weft_state::ClusterState;
@@ -96,7 +96,8 @@ pub(super) async fn test(monitor: &Monitor, name: &str, node: &str) -> Result<()
     let runtime = tokio::runtime::Handle::current();
     let sent =
         tokio::task::spawn_blocking(move || runtime.block_on(Courier::default().deliver(&channel, &letter)));
-    sent.await.map_err(|error| error.to_string())?
+    let sent = sent.await.map_err(|error| error.to_string())?;
+    sent.map_err(|failure| failure.reason)
 }
 
 fn letter(state: &ClusterState, notice: Notice) -> Letter {
@@ -224,21 +225,17 @@ impl Notifier {
         };
         let is_heartbeat = number == 0;
         let name = name.to_owned();
-        if (is_heartbeat || number != attempts.delivered)
-            && let Err(error) = self.courier.deliver(&channel, &letter).await
-        {
+        let mut failure = None;
+        if is_heartbeat || number != attempts.delivered {
+            failure = self.courier.deliver(&channel, &letter).await.err();
+        }
+        if let Some(failure) = failure.take_if(|failure| !failure.is_partial) {
             attempts.failures += 1;
             let pause = INTERVAL.saturating_mul(2_u32.saturating_pow(attempts.failures - 1));
             attempts.next_at = Some(Instant::now() + pause.min(RETRY_PAUSE_MAX));
             // A single failure is no finding.
             if attempts.failures > 1 {
-                tracing::warn!(
-                    receiver = name,
-                    "a notification was not delivered; will retry: {}",
-                    error.escape_debug()
-                );
-                let reason = format!("from {}: {error}", monitor.read(|state| self.node_name(state)));
-                self.propose(NotifyCommand::Failed { name, reason }).await;
+                self.record_failure(monitor, name, &failure).await;
             }
             return false;
         }
@@ -246,9 +243,25 @@ impl Notifier {
         attempts.failures = 0;
         attempts.next_at = is_heartbeat.then(|| Instant::now() + HEARTBEAT_INTERVAL - INTERVAL);
         if !is_heartbeat || has_failed {
+            let name = name.clone();
             self.propose(NotifyCommand::Delivered { name, number }).await;
         }
+        // Later notices do not wait for an address that the mail server rejects.
+        if let Some(failure) = failure {
+            self.record_failure(monitor, name, &failure).await;
+        }
         !is_heartbeat && !is_repeated
+    }
+
+    async fn record_failure(&self, monitor: &Monitor, name: String, failure: &Failure) {
+        let error = &failure.reason;
+        tracing::warn!(
+            receiver = name,
+            "a notification was not delivered: {}",
+            error.escape_debug()
+        );
+        let reason = format!("from {}: {error}", monitor.read(|state| self.node_name(state)));
+        self.propose(NotifyCommand::Failed { name, reason }).await;
     }
 }
 

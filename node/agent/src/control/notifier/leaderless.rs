@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use weft_client::{HealthReport, format_duration, unix_now};
 use weft_health::Code;
 use weft_metadata::service::Monitor;
+use weft_notify::Failure;
 use weft_state::notifications::{Notice, NotifyCommand, Severity};
 
 use super::{Notifier, letter};
@@ -135,7 +136,7 @@ impl Notifier {
         let mut told = Told::default();
         for (name, outcome) in receivers.keys().zip(join_all(deliveries).await) {
             match outcome {
-                Ok(()) => told.delivered.insert(name.clone()),
+                Ok(()) | Err(Failure { is_partial: true, .. }) => told.delivered.insert(name.clone()),
                 Err(_) => told.failed.insert(name.clone()),
             };
         }
