@@ -36,8 +36,12 @@ pub fn check_method(path: &str, access: &Access) -> Result<(), Denial> {
             "/weft.admin.v1.Data",
             "ListChanges" | "CountSnapshots" | "ListKeys" | "ShowFilters" | "HashProgram",
         ) => |_| true,
-        // The owner checks that a node runs the volume's backups, or that the volume takes part in de-duplication.
-        ("/weft.admin.v1.Data", "Read" | "ListBlocks" | "HashBlocks" | "ReadBlocks") => |peer| {
+        // The owner checks that a node runs the volume's backups, or that the volume takes part in de-duplication. A runner
+        // needs keys and filters for the replicas that it creates.
+        (
+            "/weft.admin.v1.Data",
+            "Read" | "ListBlocks" | "HashBlocks" | "ReadBlocks" | "NewVolumeKey" | "CheckFilter",
+        ) => |peer| {
             peer.node().is_some()
                 || matches!(peer.role(), Some(Role::Administrator | Role::VolumeOperator(_)))
         },
@@ -47,7 +51,7 @@ pub fn check_method(path: &str, access: &Access) -> Result<(), Denial> {
             |peer| peer.replicated().is_some() || is_administrator(peer)
         }
         ("/weft.admin.v1.Data", "ShowPeer") => is_administrator,
-        ("/weft.admin.v1.Data", "Write" | "NewVolumeKey" | "CheckFilter") => {
+        ("/weft.admin.v1.Data", "Write") => {
             |peer| matches!(peer.role(), Some(Role::Administrator | Role::VolumeOperator(_)))
         }
         ("/weft.admin.v1.Admin", _) => is_administrator,

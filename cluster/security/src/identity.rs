@@ -321,7 +321,7 @@ impl Identity {
         };
         Ok(Peer {
             role: grant.map(|grant| grant.role.clone()),
-            replicated: Arc::new(grant.map(|grant| grant.replicated.clone()).unwrap_or_default()),
+            replicated: grant.and_then(|grant| grant.replicable().map(Arc::new)),
             claims,
         })
     }

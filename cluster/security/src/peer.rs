@@ -1,11 +1,10 @@
 //! The authenticated identity of a connection's peer, and the access checks for gRPC calls.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
-use weft_proto::id::{NodeId, VolumeId};
-use weft_state::security::{PublicKey, REPLICATION_ROLE, Role, Subject};
+use weft_proto::id::NodeId;
+use weft_state::security::{PublicKey, REPLICATION_ROLE, Replicable, Role, Subject};
 
 use crate::{Claims, Denial};
 
@@ -14,8 +13,8 @@ use crate::{Claims, Denial};
 pub struct Peer {
     pub(crate) claims: Claims,
     pub(crate) role: Option<Role>,
-    /// Empty unless the peer is a second site.
-    pub(crate) replicated: Arc<BTreeSet<VolumeId>>,
+    /// Set if the peer is a second site.
+    pub(crate) replicated: Option<Arc<Replicable>>,
 }
 
 impl Peer {
@@ -36,8 +35,8 @@ impl Peer {
 
     /// Returns the volumes that a second site may replicate, or `None` if the peer is no second site.
     #[must_use]
-    pub fn replicated(&self) -> Option<&BTreeSet<VolumeId>> {
-        Some(&*self.replicated).filter(|volumes| !volumes.is_empty())
+    pub fn replicated(&self) -> Option<&Replicable> {
+        self.replicated.as_deref()
     }
 
     /// Returns the claims of the peer's certificate.
@@ -84,7 +83,7 @@ impl Access {
 
     /// Returns [`Peer::replicated`] of a caller with a certificate.
     #[must_use]
-    pub fn replicated(&self) -> Option<&BTreeSet<VolumeId>> {
+    pub fn replicated(&self) -> Option<&Replicable> {
         match self {
             Self::Peer(peer) => peer.replicated(),
             _ => None,

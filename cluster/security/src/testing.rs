@@ -87,6 +87,7 @@ impl TestCluster {
             lifetime_seconds: HOUR,
             renews: true,
             replicated: Default::default(),
+            selector: None,
         };
         self.change(|trust| drop(trust.credentials.insert(name.to_owned(), grant)));
         self.sign(

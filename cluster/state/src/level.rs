@@ -125,6 +125,8 @@ features! {
         BackupTimes,
         /// An import or a restore changes a volume in place.
         Updates,
+        /// A replication and its credential follow a selector.
+        ReplicationSelectors,
     }
 }
 

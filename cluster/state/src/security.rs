@@ -17,8 +17,8 @@ use weft_proto::id::NodeId;
 use crate::time::SKEW_SECONDS_MAX;
 
 pub use crate::command::security::{
-    Authority, AuthorityKey, Certificate, Grant, Holder, PublicKey, REPLICATION_ROLE, Role, SecurityCommand,
-    Subject,
+    Authority, AuthorityKey, Certificate, Grant, Holder, PublicKey, REPLICATION_ROLE, Replicable, Role,
+    SecurityCommand, Subject,
 };
 pub use crate::map::security::{Phase, Summary};
 pub use crate::state::trust::{Security, Token, TrustList};

@@ -41,6 +41,8 @@ pub struct Caller {
     pub client: Client,
     /// The name and role of the caller's credential; `None` in an open cluster.
     pub credential: Option<(String, Role)>,
+    /// The name of that role, which tells a second site from a volume operator.
+    pub(crate) role_label: Option<&'static str>,
     /// The private key of the caller's credential.
     pub(crate) key: Option<Key>,
     /// The caller's connection, unless a proxy has forwarded the request.
@@ -207,6 +209,7 @@ impl Authenticator {
             _ => Ok(Caller {
                 client: self.anonymous.clone().with_actor(&format!("api@{address}")),
                 credential: None,
+                role_label: None,
                 key: None,
                 direct: None,
             }),
@@ -260,6 +263,7 @@ impl Authenticator {
         Ok(Caller {
             client: known.client.clone(),
             credential: Some((name.clone(), grant.role.clone())),
+            role_label: Some(grant.role_label()),
             key: Some(key.clone()),
             direct: None,
         })

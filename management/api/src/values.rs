@@ -322,7 +322,7 @@ choice!(
         ("administrator", RoleSpec::Administrator),
         ("read-only", RoleSpec::ReadOnly),
         ("volume-operator", RoleSpec::VolumeOperator(Vec::new())),
-        ("replication", RoleSpec::Replication(Vec::new()))
+        ("replication", RoleSpec::Replication(Default::default()))
     ]
 );
 choice!(DhGroup(Group), Group::ALL.map(|group| (group.name(), group)));

@@ -9,6 +9,7 @@ use weft_message::message;
 use weft_proto::id::VolumeId;
 use weft_security::{Credential, JoinToken, Key, fingerprint};
 use weft_state::Scope;
+use weft_state::labels::Selector;
 use weft_state::security::{Grant, Holder, Role, SecurityCommand, TrustList};
 use weft_state::{ClusterMap, Command};
 
@@ -25,8 +26,25 @@ pub enum RoleSpec {
     ReadOnly,
     /// May manage the volumes of the pools with these names.
     VolumeOperator(Vec<String>),
-    /// May take and read the points of the volumes with these names, as a second site does, and nothing else.
-    Replication(Vec<String>),
+    /// May take and read the points of these volumes, as a second site does, and nothing else.
+    Replication(ReplicatedVolumes),
+}
+
+/// The volumes that a second site may replicate.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReplicatedVolumes {
+    /// The names of volumes.
+    pub names: Vec<String>,
+    /// The labels of further volumes, present and future.
+    pub selector: Option<Selector>,
+}
+
+impl ReplicatedVolumes {
+    /// Whether there is neither a name nor a selector.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// A registered credential.
@@ -40,6 +58,8 @@ pub struct CredentialInfo {
     pub pools: Vec<String>,
     /// The volumes that a second site may replicate.
     pub volumes: Vec<String>,
+    /// The labels of further such volumes.
+    pub selector: Option<String>,
     /// When the credential's latest certificate expires, in seconds since 1970.
     pub expires_at: Option<u64>,
     /// Whether the credential is renewed while it is in use.
@@ -72,6 +92,7 @@ impl CredentialInfo {
                 .iter()
                 .filter_map(|id| Some(map.volumes.get(id)?.name.clone()))
                 .collect(),
+            selector: grant.selector.as_ref().map(Selector::to_string),
             pools: match &grant.role {
                 Role::VolumeOperator(pools) => pools.iter().map(|pool| view::pool_name(map, *pool)).collect(),
                 _ => Vec::new(),
@@ -84,13 +105,17 @@ impl CredentialInfo {
     }
 }
 
-fn replicated_volumes(map: &ClusterMap, names: &[String]) -> Result<BTreeSet<VolumeId>> {
-    if names.is_empty() {
+fn replicated_volumes(map: &ClusterMap, volumes: &ReplicatedVolumes) -> Result<BTreeSet<VolumeId>> {
+    if volumes.is_empty() {
         return Err(Error::invalid(
-            "a credential for replication needs at least one volume",
+            "a credential for replication needs a volume or a selector",
         ));
     }
-    names.iter().map(|name| Ok(volume_named(map, name)?.id)).collect()
+    volumes
+        .names
+        .iter()
+        .map(|name| Ok(volume_named(map, name)?.id))
+        .collect()
 }
 
 impl Client {
@@ -145,7 +170,7 @@ impl Client {
     ) -> Result<(CredentialInfo, Credential)> {
         validate::name("credential name", name)?;
         let scope = match role {
-            RoleSpec::Replication(volumes) => scope_of(volumes),
+            RoleSpec::Replication(volumes) => scope_of(&volumes.names),
             _ => Scope::default(),
         };
         let (map, key) = (self.secure_map(Some(&scope)).await?, Key::generate());
@@ -172,6 +197,10 @@ impl Client {
                 RoleSpec::Replication(volumes) => replicated_volumes(&map, volumes)?,
                 _ => BTreeSet::new(),
             },
+            selector: match role {
+                RoleSpec::Replication(volumes) => volumes.selector.clone(),
+                _ => None,
+            },
             lifetime_seconds: lifetime.as_secs(),
             renews,
         };
@@ -195,17 +224,23 @@ impl Client {
     ///
     /// # Errors
     /// `Refused` if the credential has another role.
-    pub async fn set_credential_volumes(&self, name: &str, volumes: &[String]) -> Result<CredentialInfo> {
+    pub async fn set_credential_volumes(
+        &self,
+        name: &str,
+        volumes: &ReplicatedVolumes,
+    ) -> Result<CredentialInfo> {
         let (_, trust) = self.trust_list().await?;
-        let map = self.map_of(&scope_of(volumes)).await?;
+        let map = self.map_of(&scope_of(&volumes.names)).await?;
         let grant = trust.credentials.get(name);
         let mut grant = grant
             .cloned()
             .ok_or_else(|| Error::not_found("credential", name, trust.credentials.keys()))?;
         grant.replicated = replicated_volumes(&map, volumes)?;
+        grant.selector.clone_from(&volumes.selector);
         let set = SecurityCommand::SetReplicated {
             name: name.to_owned(),
             volumes: grant.replicated.clone(),
+            selector: grant.selector.clone(),
         };
         self.propose(Command::Security(set)).await?;
         Ok(CredentialInfo::new(&map, name, &grant))

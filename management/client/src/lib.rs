@@ -62,6 +62,7 @@ mod notify;
 mod out;
 mod owners;
 pub mod parse;
+mod peer_credential;
 mod plan;
 mod polling;
 mod pool;
@@ -114,7 +115,7 @@ pub use cluster::{ClusterStatus, PoolStatus, PoolTiers};
 pub use contents::{ByteRange, CHUNK_BYTES, Contents};
 pub use copies::Original;
 pub use credential_store::CredentialStore;
-pub use credentials::{CredentialInfo, RoleSpec, TokenInfo};
+pub use credentials::{CredentialInfo, ReplicatedVolumes, RoleSpec, TokenInfo};
 pub use dedup::{DedupEstimate, DedupState, DedupStatus};
 pub use doctor::{Diagnosis, DoctorOptions, Finding, Verdict};
 pub use drain::{DrainProgress, Target};
@@ -138,6 +139,7 @@ pub use membership::{InitSpec, Membership};
 pub use node::{NodeDetails, NodeSummary, Removed};
 pub use notify::{ReceiverSpec, ReceiverTest};
 pub use out::Marked;
+pub use peer_credential::PeerCredential;
 pub use polling::poll_interval;
 pub use pool::{
     ChangedPool, CreatedPool, DeletedPool, FastPoolSpec, PoolChange, PoolSpec, PoolSummary, PoolUsage,

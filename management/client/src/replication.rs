@@ -3,19 +3,20 @@
 mod failover;
 mod info;
 mod link;
+mod selection;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use weft_message::message;
 use weft_proto::id::VolumeId;
-use weft_state::ClusterMap;
-use weft_state::Scope;
+use weft_state::labels::Selector;
 use weft_state::map::Volume;
 use weft_state::model::Operation;
 use weft_state::scope::Listing;
 use weft_state::services::replication::{Group, NewReplica, PlanChange, ReplicationCommand, Site};
 use weft_state::settings::Derivation;
+use weft_state::{ClusterMap, Feature, Scope};
 
 pub use failover::{Drill, EndedReplication, ForcedPromotion};
 pub use info::{RecoveryPoint, ReplicationInfo, ReplicationState};
@@ -30,6 +31,8 @@ pub struct ReplicationSpec {
     pub name: Option<String>,
     /// The peer's volumes, each as `VOLUME`, or as `VOLUME=NAME` for a replica with another name.
     pub volumes: Vec<String>,
+    /// In place of `volumes`: the labels of the peer's volumes, which the group then follows. It needs a `name`.
+    pub selector: Option<Selector>,
     /// The name of the peer in the agents' configuration.
     pub peer: String,
     /// The interval of the cycles.
@@ -47,6 +50,7 @@ impl ReplicationSpec {
         Self {
             name: None,
             volumes,
+            selector: None,
             peer: peer.into(),
             every,
             max_bytes_per_second: 0,
@@ -74,25 +78,9 @@ impl ReplicationSpec {
         Ok(names)
     }
 
-    fn replica_of(&self, source: &Volume, name: &str, map: &ClusterMap) -> Result<VolumeSpec> {
-        let mut options = VolumeOptions::of(&ClusterMap::default(), source).inherited(Derivation::Restore);
-        let mut chosen = VolumeOptions::default();
-        chosen.pool.clone_from(&self.options.pool);
-        chosen.geometry = self.options.geometry;
-        chosen.no_redundancy = self.options.no_redundancy;
-        chosen.compression = self.options.compression;
-        let original = Original {
-            name: &format!("the peer's volume {}", source.name),
-            pool: None,
-            geometry: source.next_placement().geometry,
-        };
-        options.overlay(&original.place_copy(map, &chosen)?);
-        Ok(VolumeSpec::with_options(name, options))
-    }
-
     /// Whether `replica`, from an interrupted attempt, is what this attempt would create for `source`.
     fn would_create(&self, map: &ClusterMap, source: &Volume, replica: &Volume) -> Result<bool> {
-        let wanted = self.replica_of(source, &replica.name, map)?.resolve(map)?;
+        let wanted = replica_of(&self.options, source, &replica.name, map)?.resolve(map)?;
         let pool = &map.pools[&wanted.pool];
         Ok(replica.lineage() == source.lineage()
             && wanted.pool == replica.pool
@@ -101,6 +89,23 @@ impl ReplicationSpec {
                 .compression
                 .is_none_or(|wanted| Some(wanted) == VolumeOptions::of(map, replica).compression))
     }
+}
+
+/// Returns the replica `name` of `source`, with the pool, erasure code and compression that are `given`.
+fn replica_of(given: &VolumeOptions, source: &Volume, name: &str, map: &ClusterMap) -> Result<VolumeSpec> {
+    let mut options = VolumeOptions::of(&ClusterMap::default(), source).inherited(Derivation::Restore);
+    let mut chosen = VolumeOptions::default();
+    chosen.pool.clone_from(&given.pool);
+    chosen.geometry = given.geometry;
+    chosen.no_redundancy = given.no_redundancy;
+    chosen.compression = given.compression;
+    let original = Original {
+        name: &format!("the peer's volume {}", source.name),
+        pool: None,
+        geometry: source.next_placement().geometry,
+    };
+    options.overlay(&original.place_copy(map, &chosen)?);
+    Ok(VolumeSpec::with_options(name, options))
 }
 
 /// The settings of a group to change.
@@ -163,10 +168,11 @@ impl Client {
     /// As [`Client::create_volume`]. `NotFound` if no agent has the peer. `Refused` if the peer does not reply, a source has
     /// a replica, or a source is encrypted and a cluster is open. No replica is left then.
     pub async fn create_replication(&self, spec: &ReplicationSpec) -> Result<ReplicationInfo> {
+        let spec = &self.with_selected_volumes(spec).await?;
         let names = spec.names()?;
         let first = names
             .first()
-            .ok_or_else(|| Error::invalid("name at least one volume"))?;
+            .ok_or_else(|| Error::invalid("name at least one volume, or give a selector"))?;
         let name = spec.name.as_deref().unwrap_or(first.1);
         validate::name("replication name", name)?;
         let map = self.map_of_group(name).await?;
@@ -195,27 +201,17 @@ impl Client {
                 let source = source_named(&site, source)?;
                 source.check_allows(Operation::Use)?;
                 map.check_source(&site, source).map_err(Error::refused)?;
-                replicas.push((source, spec.replica_of(source, replica, &map)?));
+                replicas.push((source, replica_of(&spec.options, source, replica, &map)?));
             }
         }
         let mut added = Vec::new();
         let outcome = async {
             for (source, replica) in &replicas {
-                let new = self.new_volume(&map, replica).await?;
-                let key = if replica.options.encrypt {
-                    Some(self.new_volume_key(&map, new.uuid).await?)
-                } else {
-                    None
-                };
-                added.push(new.uuid);
-                let add = ReplicationCommand::Add(Box::new(NewReplica {
-                    new,
-                    key,
-                    group: name.to_owned(),
-                    lineage: source.lineage(),
-                    partner: site.cluster,
-                    every_seconds: spec.every.as_secs(),
-                }));
+                let new = self
+                    .new_replica(&map, name, &site, source, replica, spec.every.as_secs())
+                    .await?;
+                added.push(new.new.uuid);
+                let add = ReplicationCommand::Add(Box::new(new));
                 self.propose_volume(&map, replica, add.into()).await?;
             }
             let change = PlanChange {
@@ -223,6 +219,7 @@ impl Client {
                 every_seconds: Some(spec.every.as_secs()),
                 max_bytes_per_second: Some(spec.max_bytes_per_second),
                 is_paused: None,
+                selector: spec.selector.clone(),
             };
             self.propose_replication(ReplicationCommand::Set {
                 group: name.to_owned(),
@@ -236,6 +233,63 @@ impl Client {
             return Err(error);
         }
         self.replication(name).await
+    }
+
+    /// Returns `spec` with the volumes that its selector selects now.
+    async fn with_selected_volumes(&self, spec: &ReplicationSpec) -> Result<ReplicationSpec> {
+        let mut spec = spec.clone();
+        let Some(selector) = &spec.selector else {
+            return Ok(spec);
+        };
+        if spec.name.is_none() || !spec.volumes.is_empty() {
+            return Err(Error::invalid(
+                "a replication with a selector needs a name, and takes no volumes",
+            ));
+        }
+        let map = self.map_without_volumes().await?;
+        let selected = Scope::of_list(Listing::Volumes(Some(selector.clone())));
+        let site = self.peer_site(&map, &spec.peer, &selected).await?;
+        if !site.level.min(map.level).supports(Feature::ReplicationSelectors) {
+            return Err(Error::refused("a selector needs both sites at level 9")
+                .with_hint(message!("run `weft upgrade finish` at both sites")));
+        }
+        spec.volumes = site
+            .selected(selector)
+            .map(|volume| volume.name.clone())
+            .collect();
+        if spec.volumes.is_empty() {
+            return Err(
+                Error::refused(format!("the peer shows no volume with the labels {selector}")).with_hint(
+                    message!("label a volume there, and see `weft credential list` at that site"),
+                ),
+            );
+        }
+        Ok(spec)
+    }
+
+    async fn new_replica(
+        &self,
+        map: &ClusterMap,
+        group: &str,
+        site: &Site,
+        source: &Volume,
+        replica: &VolumeSpec,
+        every_seconds: u64,
+    ) -> Result<NewReplica> {
+        let new = self.new_volume(map, replica).await?;
+        let key = if replica.options.encrypt {
+            Some(self.new_volume_key(map, new.uuid).await?)
+        } else {
+            None
+        };
+        Ok(NewReplica {
+            new,
+            key,
+            group: group.to_owned(),
+            lineage: source.lineage(),
+            partner: site.cluster,
+            every_seconds,
+        })
     }
 
     async fn remove_new_replicas(&self, group: &str, uuids: &[[u8; 16]]) -> Result<()> {
@@ -300,6 +354,7 @@ impl Client {
             every_seconds: change.every.map(|every| every.as_secs()),
             max_bytes_per_second: change.max_bytes_per_second,
             is_paused: change.paused,
+            selector: None,
         };
         self.propose_replication(ReplicationCommand::Set {
             group: name.to_owned(),

@@ -176,7 +176,12 @@ impl Runner {
         for group in groups {
             let premise = Premise {
                 plan: group.plan().clone(),
-                members: group.ids(),
+                // An attempt changes the members of a group with a selector itself, and is refused if an operator does.
+                members: if group.plan().selector.is_some() {
+                    Vec::new()
+                } else {
+                    group.ids()
+                },
                 is_replica: group.is_replica(),
             };
             let is_same = former

@@ -94,6 +94,7 @@ impl Issuer {
             lifetime_seconds: CREDENTIAL_LIFETIME_SECONDS,
             renews: true,
             replicated: Default::default(),
+            selector: None,
         };
         async move {
             self.commit(SecurityCommand::AddCredential { name, grant }, Some(actor))

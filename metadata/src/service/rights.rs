@@ -38,7 +38,7 @@ pub(super) fn check_proposal(
         (_, Some(node), _) if !map.nodes.contains_key(&node) => false,
         (Proposed::Command(command), Some(node), _) => map.node_may(node, command),
         (Proposed::Command(command), _, Some(role)) => match peer.replicated() {
-            Some(granted) => command.is_open_to_second_site(granted),
+            Some(granted) => command.is_open_to_second_site(map, granted),
             None => map.role_may(role, command),
         },
         (Proposed::Bands(request), Some(node), _) => {
@@ -127,7 +127,7 @@ pub(super) fn check_query(state: &ClusterState, access: &Access, query: Query) -
 /// Whether [`redact`] leaves `volume` in the caller's map.
 pub(super) fn sees(access: &Access, volume: &weft_state::map::Volume) -> bool {
     match (access.replicated(), access.role()) {
-        (Some(granted), _) => granted.contains(&volume.id),
+        (Some(granted), _) => granted.covers(volume),
         (None, Some(Role::VolumeOperator(pools))) => pools.contains(&volume.pool),
         (None, _) => true,
     }

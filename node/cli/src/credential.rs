@@ -26,8 +26,34 @@ pub(crate) enum RoleName {
     ReadOnly,
     /// May manage the volumes of the pools in --pool, and nothing else.
     VolumeOperator,
-    /// May replicate the volumes in --volume to a second site, and nothing else.
+    /// May replicate the volumes in --volume and --selector to a second site, and nothing else.
     Replication,
+}
+
+/// The volumes that a second site may replicate.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ReplicatedArgs {
+    /// A volume that a second site may replicate. May be repeated.
+    #[arg(long, value_delimiter = ',')]
+    volume: Vec<String>,
+    /// The labels of volumes that a second site may replicate, also later ones, such as app=shop.
+    #[arg(long, short = 'l')]
+    selector: Option<weft_state::labels::Selector>,
+}
+
+impl From<ReplicatedArgs> for weft_client::ReplicatedVolumes {
+    fn from(args: ReplicatedArgs) -> Self {
+        Self {
+            names: args.volume,
+            selector: args.selector,
+        }
+    }
+}
+
+/// Returns the volumes and the selector of a second site's credential.
+fn replicated_volumes(own: &weft_client::CredentialInfo) -> Vec<String> {
+    let selector = own.selector.iter().map(|selector| format!("selector:{selector}"));
+    own.volumes.iter().cloned().chain(selector).collect()
 }
 
 /// `weft credential …`
@@ -43,9 +69,8 @@ pub(crate) enum CredentialCommand {
         /// A pool whose volumes a volume operator may manage. May be repeated.
         #[arg(long, value_delimiter = ',')]
         pool: Vec<String>,
-        /// A volume that a second site may replicate. May be repeated.
-        #[arg(long, value_delimiter = ',')]
-        volume: Vec<String>,
+        #[command(flatten)]
+        replicated: ReplicatedArgs,
         /// The file to create. The default is NAME.pem.
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
@@ -59,12 +84,12 @@ pub(crate) enum CredentialCommand {
     /// List the credentials.
     List,
     /// Replace the volumes that a second site may replicate with its credential.
+    #[command(group(clap::ArgGroup::new("volumes").args(["volume", "selector"]).required(true).multiple(true)))]
     Set {
         /// Credential name.
         name: String,
-        /// A volume that the second site may replicate. May be repeated.
-        #[arg(long, value_delimiter = ',', required = true)]
-        volume: Vec<String>,
+        #[command(flatten)]
+        replicated: ReplicatedArgs,
     },
     /// Revoke a credential, and close its connections.
     Revoke {
@@ -157,14 +182,15 @@ impl Session {
                 name,
                 role,
                 pool,
-                volume,
+                replicated,
                 out,
                 lifetime,
                 no_renew,
             } => {
+                let volume = weft_client::ReplicatedVolumes::from(replicated);
                 if (role == RoleName::Replication) == volume.is_empty() {
                     return Err(usage(
-                        "--role replication needs --volume, and no other role has volumes",
+                        "--role replication needs --volume or --selector, and no other role has volumes",
                     ));
                 }
                 let role = match (role, pool.is_empty()) {
@@ -191,14 +217,22 @@ impl Session {
                             expiry(own.expires_at),
                             if own.renews { "yes" } else { "no" }.to_owned(),
                             own.fingerprint.clone(),
-                            or_dash((!own.volumes.is_empty()).then(|| own.volumes.join(","))),
+                            or_dash(Some(replicated_volumes(own).join(",")).filter(|text| !text.is_empty())),
                         ]
                     });
             }
-            CredentialCommand::Set { name, volume } => {
+            CredentialCommand::Set { name, replicated } => {
                 self.output.one(
-                    &self.client.set_credential_volumes(&name, &volume).await?,
-                    |own| format!("credential {name} may replicate {}\n", own.volumes.join(", ")),
+                    &self
+                        .client
+                        .set_credential_volumes(&name, &replicated.into())
+                        .await?,
+                    |own| {
+                        format!(
+                            "credential {name} may replicate {}\n",
+                            replicated_volumes(own).join(", ")
+                        )
+                    },
                 );
             }
             CredentialCommand::Revoke { name } => {

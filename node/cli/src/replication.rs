@@ -10,6 +10,7 @@ use weft_client::{
 };
 use weft_proto::band::Geometry;
 use weft_proto::compression::Compression;
+use weft_state::labels::Selector;
 use weft_state::services::format_interval;
 
 use super::exit::Exit;
@@ -22,8 +23,11 @@ use super::{Failure, Result, Session};
 #[derive(Debug, Args)]
 pub(crate) struct CreateArgs {
     /// The peer's volumes, which form a group with one common recovery point. Write VOLUME=NAME to give a replica another name.
-    #[arg(required = true, value_name = "VOLUME")]
+    #[arg(required_unless_present = "selector", value_name = "VOLUME")]
     volumes: Vec<String>,
+    /// Replicate the peer's volumes with these labels, also later ones, such as app=shop. Needs --name.
+    #[arg(long, short = 'l', conflicts_with = "volumes", requires = "name")]
+    selector: Option<Selector>,
     /// The name of the first site under [[peer]] in the agents' configuration.
     #[arg(long, value_name = "NAME")]
     peer: String,
@@ -215,6 +219,7 @@ impl Session {
     async fn create_replication(&self, args: CreateArgs) -> Result<ReplicationInfo> {
         let mut spec = ReplicationSpec::new(args.volumes, args.peer, args.every);
         spec.name = args.name;
+        spec.selector = args.selector;
         spec.max_bytes_per_second = args.max_bandwidth.unwrap_or(0) << 20;
         spec.options.pool = args.pool;
         spec.options.geometry = args.ec;
@@ -309,11 +314,23 @@ impl Session {
         } else {
             format!("{} ago", format_duration(Duration::from_secs(age)))
         };
+        let established = Vec::from_iter(
+            info.volumes
+                .iter()
+                .filter(|name| !info.joining.contains(name))
+                .cloned(),
+        );
         eprintln!(
             "weft: {} will go to {}, {age}. Later writes of the other site are missing here, and nothing stops its hosts.",
-            format_names(&info.volumes),
+            format_names(&established),
             point_text(point)
         );
+        if !info.joining.is_empty() {
+            eprintln!(
+                "weft: warning: {} will be missing, because the first copy has not finished",
+                format_names(&info.joining)
+            );
+        }
         if let Some(damage) = &info.damage {
             eprintln!("weft: warning: {damage}");
         }
@@ -342,6 +359,11 @@ fn status_text(all: &[ReplicationInfo]) -> String {
     ];
     let mut text = table(&header, &Vec::from_iter(all.iter().map(row)));
     for info in all {
+        text.extend(
+            info.selector
+                .iter()
+                .map(|selector| format!("{}: follows the labels {selector}\n", info.name)),
+        );
         text.extend(
             info.problem
                 .iter()

@@ -20,6 +20,7 @@ fn take(volume: &Volume) -> C {
         group: volume.name.clone(),
         partner: PARTNER,
         every_seconds: DAY_SECONDS,
+        selector: None,
         volumes: BTreeMap::from([(volume.id, volume.services.last_snapshot)]),
         point: PointId(1),
         seed: [8; 16],

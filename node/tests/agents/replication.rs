@@ -108,10 +108,12 @@ fn the_manual_leads_through_a_drill_a_disaster_and_the_way_back() {
     run(&sites[0], "volume set db-log --max-iops 5000");
     write(&sites[0], "db", &[0, 7], 1);
     write(&sites[0], "db-log", &[3], 1);
-    run(
-        &sites[0],
-        "volume attach db --host nqn.2014-08.org.example:north-1",
-    );
+    for volume in ["db", "db-log"] {
+        run(
+            &sites[0],
+            &format!("volume attach {volume} --host nqn.2014-08.org.example:north-1"),
+        );
+    }
     let both = |agents: &Agents, suffix: &str| {
         ["db", "db-log"].map(|volume| digest(agents, &format!("{volume}{suffix}")))
     };
@@ -123,7 +125,7 @@ fn the_manual_leads_through_a_drill_a_disaster_and_the_way_back() {
         page.lines()
             .filter_map(|line| line.trim_start().split_once("$ weft ")),
     );
-    assert_eq!(commands.len(), 25);
+    assert_eq!(commands.len(), 29);
     for (prompt, line) in commands {
         match (prompt, line) {
             ("south", "replication promote db --force --yes") => {
@@ -567,4 +569,96 @@ fn an_interrupted_creation_is_completed_only_as_it_was_begun() {
             .len(),
         2
     );
+}
+
+#[test]
+fn a_group_follows_its_selector_through_a_failover() {
+    let directory = folder();
+    let [north, south] = &sites(directory.path(), true);
+    for (site, name, file) in [(north, "south", "north"), (south, "north", "south")] {
+        let out = directory.path().join(format!("{file}.pem"));
+        run(
+            site,
+            &format!(
+                "credential create {name} --role replication -l app=shop --out {}",
+                out.display()
+            ),
+        );
+    }
+    let create = "replication create -l app=shop --name shop --peer north --every 7d --wait";
+    run(north, "volume create private --size 1MiB");
+    expect_refusal(south, create, 4, "no volume with the labels app=shop");
+    run(north, "volume create db --size 2MiB --label app=shop");
+    run(south, create);
+    run(north, "replication set shop --peer south");
+    let sync = "replication sync shop --wait --timeout 100s";
+    let members = |site| run(site, "replication status shop")["volumes"].clone();
+
+    // A volume that is older than the group joins, and so does an encrypted one. A taken name stops neither.
+    run(north, "volume set private --label app=shop");
+    run(
+        north,
+        "volume create secret --size 2MiB --encrypt --label app=shop",
+    );
+    run(north, "volume create taken --size 1MiB --label app=shop");
+    run(south, "volume create taken --size 1MiB");
+    write(north, "secret", &[1], 1);
+    expect_refusal(north, "replication demote shop", 4, "no replica yet");
+    expect_refusal(south, sync, 4, "the selected volume taken has no replica");
+    assert!(has_check(south, "replication_failing"));
+    assert_eq!(members(south), serde_json::json!(["db", "private", "secret"]));
+    run(south, "volume delete taken");
+    write(north, "db", &[2], 2);
+    run(south, sync);
+
+    let last = digest(north, "db");
+    run(north, "volume delete db --force");
+    run(north, "volume set taken --unlabel app");
+    run(south, sync);
+    assert_eq!(members(south), serde_json::json!(["private", "secret"]));
+    assert_eq!(digest(south, "db"), last);
+
+    run(north, "replication demote shop");
+    run(south, "replication promote shop");
+    assert_eq!(
+        digest(south, "secret"),
+        digest(
+            north,
+            &format!(
+                "secret@{}",
+                run(south, "replication status shop")["recovery_point"]["name"]
+                    .as_str()
+                    .unwrap()
+            )
+        )
+    );
+    for former in ["db", "taken"] {
+        run(south, &format!("volume set {former} --unlabel app"));
+    }
+    run(south, "volume create new --size 1MiB --label app=shop");
+    run(north, sync);
+    run(north, sync);
+    assert_eq!(members(north), serde_json::json!(["private", "secret", "new"]));
+}
+
+#[test]
+#[ignore = ".ci/full slow"]
+fn agents_renew_a_peers_credential_and_leave_its_file_alone() {
+    let directory = folder();
+    let mut sites = sites(directory.path(), true);
+    let file = directory.path().join("north.pem");
+    run(&sites[0], "volume create db --size 1MiB");
+    let create = "credential create south --role replication --volume db --lifetime 30s --out";
+    let expires_at = run(&sites[0], &format!("{create} {}", file.display()))["expires_at"]
+        .as_u64()
+        .unwrap();
+    let given = fs::read(&file).unwrap();
+    sites[1].kill(0).unwrap();
+    sites[1].start(0).unwrap();
+    let has_expired = |_: &Agents| weft_client::unix_now() > expires_at + 1;
+    sites[1]
+        .wait_until("the file's certificate has expired", has_expired)
+        .unwrap();
+    run(&sites[1], "replication create db --peer north --every 1d --wait");
+    assert_eq!(fs::read(&file).unwrap(), given);
 }

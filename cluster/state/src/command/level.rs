@@ -45,6 +45,8 @@ impl Command {
             Self::Security(SecurityCommand::SetAddresses { .. }) => Feature::CertifiedAddresses.level(),
             Self::Consented(_) | Self::Service(ServiceCommand::Gap(_)) => OldFeature::Protection.level(),
             Self::Service(ServiceCommand::Replication(command)) => command.level(),
+            Self::Security(SecurityCommand::SetReplicated { selector: Some(_), .. }) => Feature::ReplicationSelectors.level(),
+            Self::Security(SecurityCommand::AddCredential { grant, .. }) if grant.selector.is_some() => Feature::ReplicationSelectors.level(),
             Self::Security(SecurityCommand::SetReplicated { .. }) => OldFeature::Replication.level(),
             Self::Security(SecurityCommand::AddCredential { grant, .. }) if !grant.replicated.is_empty() => {
                 OldFeature::Replication.level()

@@ -8,7 +8,7 @@ use weft_proto::id::{ClusterId, NodeId, VolumeId};
 
 use super::pools::NewVolume;
 use crate::defaults::is_default;
-use crate::labels::Labels;
+use crate::labels::{Labels, Selector};
 use crate::level::{Feature, Level};
 use crate::map::qos::{PartialQos, Qos};
 use crate::map::replication::{Cycle, PointId};
@@ -35,6 +35,9 @@ pub struct PlanChange {
     pub every_seconds: Option<u64>,
     pub max_bytes_per_second: Option<u64>,
     pub is_paused: Option<bool>,
+    /// Level 9.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub selector: Option<Selector>,
 }
 
 /// What a replica takes from its source at the end of a cycle.
@@ -62,6 +65,8 @@ pub enum Outcome {
     Final(PointId),
     /// The attempt has failed for this reason.
     Failed(Message),
+    /// Why a selected volume has got no replica, or `None` if each has one. The attempt goes on. Level 9.
+    Uncovered(Option<Message>),
 }
 
 /// A change of replication. `seed` is random, and yields the UUIDs of the new snapshots. The leader sets `at`.
@@ -71,7 +76,7 @@ pub enum Outcome {
     reason = "fields are documented where their names do not say it all"
 )]
 pub enum ReplicationCommand {
-    /// Adds a replica to a group that has no peer yet. Replies [`crate::Reply::Volume`].
+    /// Adds a replica to a group that has no peer yet, or that follows a selector. Replies [`crate::Reply::Volume`].
     Add(Box<NewReplica>),
     /// Changes the settings of a group.
     Set { group: String, change: PlanChange },
@@ -141,6 +146,9 @@ pub enum ReplicationCommand {
         group: String,
         partner: ClusterId,
         every_seconds: u64,
+        /// The group's selector. Level 9.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        selector: Option<Selector>,
         /// The number of each volume's last snapshot. Otherwise a delayed copy of the command could take a deleted point again,
         /// with other contents.
         volumes: BTreeMap<VolumeId, u64>,
@@ -158,6 +166,19 @@ impl ReplicationCommand {
     pub(crate) fn level(&self) -> Level {
         match self {
             Self::Contest { .. } => Feature::ContestedPrimaries.level(),
+            Self::Set {
+                change: PlanChange {
+                    selector: Some(_), ..
+                },
+                ..
+            }
+            | Self::Take {
+                selector: Some(_), ..
+            }
+            | Self::Report {
+                outcome: Outcome::Uncovered(_),
+                ..
+            } => Feature::ReplicationSelectors.level(),
             Self::Finish { members, .. }
                 if members.values().any(|source| !source.expected_backups.is_empty()) =>
             {

@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 use weft_proto::id::{NodeId, PoolId, VolumeId};
 
 use super::nodes::NewNode;
+use crate::labels::Selector;
+use crate::map::Volume;
 use crate::map::security::Phase;
 
 /// What the holder of a credential may do.
@@ -135,13 +137,43 @@ pub struct Grant {
     /// volume operator without pools, so a release that does not know this field grants nothing. Level 8.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub replicated: BTreeSet<VolumeId>,
+    /// The labels of further such volumes. Level 9.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub selector: Option<Selector>,
+}
+
+/// The volumes that a second site may replicate.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Replicable {
+    /// The volumes that the credential names.
+    pub volumes: BTreeSet<VolumeId>,
+    /// The labels of further volumes.
+    pub selector: Option<Selector>,
+}
+
+impl Replicable {
+    /// Whether the second site may replicate `volume`.
+    #[must_use]
+    pub fn covers(&self, volume: &Volume) -> bool {
+        let selects = |selector: &Selector| selector.matches(&volume.services.labels);
+        self.volumes.contains(&volume.id) || self.selector.as_ref().is_some_and(selects)
+    }
 }
 
 impl Grant {
+    /// Returns what the holder may replicate, or `None` if the holder is no second site.
+    #[must_use]
+    pub fn replicable(&self) -> Option<Replicable> {
+        (!self.replicated.is_empty() || self.selector.is_some()).then(|| Replicable {
+            volumes: self.replicated.clone(),
+            selector: self.selector.clone(),
+        })
+    }
+
     /// Returns the name of the credential's role in JSON and messages.
     #[must_use]
     pub fn role_label(&self) -> &'static str {
-        if self.replicated.is_empty() {
+        if self.replicable().is_none() {
             self.role.label()
         } else {
             REPLICATION_ROLE
@@ -252,5 +284,8 @@ pub enum SecurityCommand {
         name: String,
         /// The volumes that the second site may replicate.
         volumes: BTreeSet<VolumeId>,
+        /// The labels of further such volumes. Level 9.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        selector: Option<Selector>,
     },
 }

@@ -37,7 +37,7 @@ pub(super) fn between(before: &TrustList, after: &TrustList, map: &ClusterMap, u
         let new = after.credentials.get(name);
         match new.filter(|new| new.holder.key == old.holder.key) {
             None => add("credential_revoked", "credential", name, "was revoked"),
-            Some(new) if old.replicated != new.replicated => {
+            Some(new) if old.replicable() != new.replicable() => {
                 add(
                     "credential_changed",
                     "credential",

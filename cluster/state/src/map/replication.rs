@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use weft_proto::id::ClusterId;
 
 use crate::defaults::is_default;
+use crate::labels::Selector;
 
 /// Identifies a point at both sites, and on every volume of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -43,6 +44,9 @@ pub struct Replication {
     /// Why the runner's last attempt has failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// Why a volume that the group's selector selects has no replica. Level 9.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uncovered: Option<String>,
     /// When the other site last requested a point, in seconds since 1970.
     #[serde(default, skip_serializing_if = "is_default")]
     pub last_taken_at: u64,
@@ -61,6 +65,7 @@ impl Replication {
     /// Drops what a root does not record. A root may be older or newer than the progress of a cycle.
     pub(crate) fn keep_only_role(&mut self) {
         self.error = None;
+        self.uncovered = None;
         self.last_taken_at = 0;
         self.is_contested = false;
         if let Some(replica) = &mut self.replica {
@@ -68,6 +73,7 @@ impl Replication {
                 yielded: replica.yielded,
                 needs_full_copy: replica.needs_full_copy,
                 source_points: replica.source_points,
+                is_joining: replica.is_joining,
                 ..Replica::default()
             };
         }
@@ -85,6 +91,9 @@ pub struct Plan {
     pub max_bytes_per_second: u64,
     /// Whether an operator has stopped the cycles.
     pub is_paused: bool,
+    /// The labels of the volumes that belong to the group. Without a selector the members are fixed. Level 9.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub selector: Option<Selector>,
 }
 
 impl Plan {
@@ -94,6 +103,7 @@ impl Plan {
             every_seconds,
             max_bytes_per_second: 0,
             is_paused: false,
+            selector: None,
         }
     }
 }
@@ -126,6 +136,9 @@ pub struct Replica {
     /// The source's [`Replication::taken_points`] at the last cycle. A source whose count has not risen must know that cycle's point. Level 9.
     #[serde(skip_serializing_if = "is_default")]
     pub source_points: u64,
+    /// The replica has joined a running group, and lacks the group's recovery point until its first cycle ends. Level 9.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_joining: bool,
 }
 
 /// One volume's way from a base to a target.

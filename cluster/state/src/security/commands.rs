@@ -106,14 +106,20 @@ impl ClusterState {
                 check_lifetime(seconds)?;
                 trust.node_lifetime_seconds = seconds;
             }
-            SecurityCommand::SetReplicated { name, volumes } => {
-                self.check_replicated(&volumes)?;
+            SecurityCommand::SetReplicated {
+                name,
+                volumes,
+                selector,
+            } => {
+                self.check_replicated(&volumes, selector.is_some())?;
                 let grant = trust
                     .credentials
                     .get_mut(&name)
-                    .filter(|grant| !grant.replicated.is_empty());
+                    .filter(|grant| grant.replicable().is_some());
                 let reason = "only a credential with the role replication has volumes";
-                grant.ok_or_else(|| invalid("credential", reason))?.replicated = volumes;
+                let grant = grant.ok_or_else(|| invalid("credential", reason))?;
+                grant.replicated = volumes;
+                grant.selector = selector;
             }
             SecurityCommand::SetPrivateMetrics(is_private) => trust.has_private_metrics = is_private,
             SecurityCommand::SetAddresses { node, addresses } => trust.set_addresses(node, addresses)?,
@@ -190,6 +196,7 @@ impl ClusterState {
             lifetime_seconds,
             renews: true,
             replicated: Default::default(),
+            selector: None,
         };
         self.add_credential(trust, name, grant)
     }
@@ -256,9 +263,9 @@ impl ClusterState {
     fn add_credential(&self, trust: &mut TrustList, name: String, grant: Grant) -> Result<(), Refusal> {
         names::check(self.map.level, "name", &name)?;
         check_lifetime(grant.lifetime_seconds)?;
-        let holder = new_holder(grant.holder.key)?;
-        if !grant.replicated.is_empty() {
-            self.check_replicated(&grant.replicated)?;
+        let holder = new_holder(grant.holder.key.clone())?;
+        if grant.replicable().is_some() {
+            self.check_replicated(&grant.replicated, grant.selector.is_some())?;
             if grant.role != Role::VolumeOperator(BTreeSet::new()) {
                 return Err(invalid(
                     "role",
@@ -287,8 +294,8 @@ impl ClusterState {
         Ok(())
     }
 
-    fn check_replicated(&self, volumes: &BTreeSet<VolumeId>) -> Result<(), Refusal> {
-        if !(1..=REPLICATED_MAX).contains(&volumes.len()) {
+    fn check_replicated(&self, volumes: &BTreeSet<VolumeId>, has_selector: bool) -> Result<(), Refusal> {
+        if volumes.len() > REPLICATED_MAX || volumes.is_empty() && !has_selector {
             return Err(invalid(
                 "volumes",
                 format!("1 to {REPLICATED_MAX} for one credential"),

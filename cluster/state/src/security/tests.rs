@@ -347,6 +347,7 @@ fn any_order_of_commands_and_removals_keeps_the_trust_list_usable() {
                         lifetime_seconds: 300,
                         renews: true,
                         replicated: Default::default(),
+                        selector: None,
                     };
                     SecurityCommand::AddCredential { name, grant }
                 }

@@ -11,6 +11,7 @@ mod invariants;
 mod pairing;
 mod points;
 mod roles;
+mod selection;
 #[cfg(test)]
 mod tests;
 

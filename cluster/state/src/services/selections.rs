@@ -161,9 +161,10 @@ impl ClusterState {
                 .map(|(selector, _)| selector.clone()),
         );
         let services = &mut self.volume_mut(id)?.services;
-        services.labels = new;
+        let former = std::mem::replace(&mut services.labels, new);
         services.former_selectors.extend(matched);
         self.select_schedules(id, None);
+        self.leave_if_unselected(id, &former)?;
         Ok(true)
     }
 

@@ -11,7 +11,7 @@ use crate::Failure;
 use crate::failure::Result;
 use crate::operation::{Call, Created, Json, Nothing, Operation};
 use crate::paging::Paging;
-use crate::values::{Bounded, Codec, ErasureCode, Name, within};
+use crate::values::{Bounded, Codec, ErasureCode, LabelSelector, Name, within};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -114,7 +114,10 @@ type Rate = Bounded<0, { *BYTES_PER_SECOND.end() }>;
 #[serde(deny_unknown_fields)]
 struct NewReplication {
     /// The peer's volumes, each as `VOLUME`, or as `VOLUME=NAME` for a replica with another name.
+    #[serde(default)]
     volumes: Vec<String>,
+    /// In place of `volumes`: the labels of the peer's volumes, which the group then follows. It needs `name`.
+    selector: Option<LabelSelector>,
     /// The name of the first site in the agents' configuration.
     peer: Name,
     /// The interval of the cycles.
@@ -187,6 +190,7 @@ struct Promotion {
 
 async fn create(call: Call, new: NewReplication) -> Result<Created<ReplicationInfo>> {
     let mut spec = ReplicationSpec::new(new.volumes, new.peer.0, Duration::from_secs(new.every_seconds.0));
+    spec.selector = new.selector.map(|selector| selector.0);
     spec.name = new.name.map(|name| name.0);
     spec.max_bytes_per_second = new.max_bytes_per_second.map_or(0, |rate| rate.0);
     spec.options.pool = new.pool.map(|pool| pool.0);

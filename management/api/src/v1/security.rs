@@ -15,7 +15,7 @@ use crate::failure::Result;
 use crate::operation::{Call, Json, Nothing, Operation};
 use crate::paging::Paging;
 use crate::tasks::work;
-use crate::values::{Bounded, Lifetime, Name};
+use crate::values::{Bounded, LabelSelector, Lifetime, Name};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -102,7 +102,7 @@ pub(super) fn operations() -> Vec<Operation> {
             &["credential set"],
             "Replace the volumes that a second site may replicate with its credential",
             async |call, patch: CredentialPatch| {
-                let volumes = Vec::from_iter(patch.volumes.into_iter().map(|name| name.0));
+                let volumes = replicated(patch.volumes, patch.selector);
                 Ok(Json(
                     call.client()
                         .set_credential_volumes(&call["credential"], &volumes)
@@ -155,10 +155,9 @@ pub(super) fn operations() -> Vec<Operation> {
             &[],
             "Who makes this request",
             async |call, _: Nothing| {
-                let role = call.caller.credential.as_ref().map(|(_, role)| role.label());
                 Ok(Json(CallerInfo {
                     credential: call.caller.name().map(str::to_owned),
-                    role,
+                    role: call.caller.role_label,
                 }))
             },
         ),
@@ -296,6 +295,8 @@ struct NewCredential {
     /// The volumes that a second site may replicate.
     #[serde(default)]
     volumes: Vec<Name>,
+    /// The labels of further such volumes.
+    selector: Option<LabelSelector>,
     /// Default: 365 days.
     lifetime_seconds: Option<Lifetime>,
     /// Whether its use extends it. Default: true.
@@ -306,7 +307,17 @@ struct NewCredential {
 #[serde(deny_unknown_fields)]
 struct CredentialPatch {
     /// The volumes that the second site may replicate.
+    #[serde(default)]
     volumes: Vec<Name>,
+    /// The labels of further such volumes. Default: none.
+    selector: Option<LabelSelector>,
+}
+
+fn replicated(volumes: Vec<Name>, selector: Option<LabelSelector>) -> weft_client::ReplicatedVolumes {
+    weft_client::ReplicatedVolumes {
+        names: volumes.into_iter().map(|name| name.0).collect(),
+        selector: selector.map(|selector| selector.0),
+    }
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -318,15 +329,14 @@ struct CreatedCredential {
 }
 
 async fn create_credential(call: Call, new: NewCredential) -> Result<Json<CreatedCredential>> {
-    if matches!(new.role.0, RoleSpec::Replication(_)) == new.volumes.is_empty() {
+    let volumes = replicated(new.volumes, new.selector);
+    if matches!(new.role.0, RoleSpec::Replication(_)) == volumes.is_empty() {
         return Err(Failure::invalid(
-            "the role replication needs `volumes`, and no other role has any",
+            "the role replication needs `volumes` or `selector`, and no other role has any",
         ));
     }
     let role = match (new.role.0, new.pools.is_empty()) {
-        (RoleSpec::Replication(_), true) => {
-            RoleSpec::Replication(new.volumes.into_iter().map(|name| name.0).collect())
-        }
+        (RoleSpec::Replication(_), true) => RoleSpec::Replication(volumes),
         (RoleSpec::VolumeOperator(_), false) => {
             RoleSpec::VolumeOperator(new.pools.into_iter().map(|pool| pool.0).collect())
         }

@@ -11,6 +11,7 @@ use weft_state::Scope;
 use weft_state::map::Volume;
 use weft_state::model::Operation;
 use weft_state::redundancy::VolumeHealth;
+use weft_state::scope::Listing;
 use weft_state::services::replication::{Group, PointId, ReplicationCommand};
 use weft_state::{ClusterMap, Feature};
 
@@ -110,6 +111,18 @@ impl Client {
             return Err(Error::refused(format!(
                 "this site has the replicas of {name}, and no primary to demote"
             )));
+        }
+        // After a forced promotion the other site takes no further volumes over.
+        if let Some(selector) = &group.plan().selector
+            && group.is_primary()
+            && !group.is_contested()
+        {
+            let selected = self
+                .map_of(&Scope::of_list(Listing::Volumes(Some(selector.clone()))))
+                .await?;
+            group
+                .unreplicated(&selected)
+                .map_or(Ok(()), |problem| Err(Error::refused(problem)))?;
         }
         let members = group.ids();
         // If a detach stays unconfirmed, the refusal of the demotion says more.
@@ -320,7 +333,7 @@ impl Client {
         suffix: &str,
         clones: &mut Vec<String>,
     ) -> Result<()> {
-        for member in &group.members {
+        for member in group.established() {
             let name = format!("{}{suffix}", member.name);
             validate::name("volume name", &name)?;
             let found = member.services.ready_point(point);

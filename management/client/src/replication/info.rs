@@ -66,6 +66,10 @@ pub struct ReplicationInfo {
     pub name: String,
     /// The names of the group's volumes at this site.
     pub volumes: Vec<String>,
+    /// Those of the volumes that have joined the group lately, and are not part of its recovery point yet.
+    pub joining: Vec<String>,
+    /// The labels that the group follows.
+    pub selector: Option<String>,
     /// `primary` or `replica`.
     pub role: &'static str,
     /// What the replication is doing.
@@ -141,6 +145,13 @@ impl ReplicationInfo {
         Self {
             name: name.to_owned(),
             volumes: group.members.iter().map(|member| member.name.clone()).collect(),
+            joining: group
+                .members
+                .iter()
+                .filter(|member| member.is_joining())
+                .map(|member| member.name.clone())
+                .collect(),
+            selector: plan.selector.as_ref().map(ToString::to_string),
             role: if group.is_primary() { "primary" } else { "replica" },
             state: ReplicationState::of(group, problem.is_some()),
             peer: plan.peer.clone(),

@@ -1,7 +1,5 @@
 //! The calls that cross the link between two sites, and the other calls of a replication's runner.
 
-use std::path::Path;
-
 use tonic::transport::Channel;
 use weft_proto::grpc::admin::data_client::DataClient;
 use weft_proto::grpc::admin::{
@@ -12,7 +10,7 @@ use weft_state::Scope;
 use weft_state::map::Volume;
 use weft_state::services::replication::{PointId, ReplicationCommand, Site};
 
-use crate::{Client, Contents, CredentialStore, Error, ErrorKind, Result, agent, validate, view};
+use crate::{Client, Contents, Error, ErrorKind, Result, agent, validate, view};
 
 /// The largest description of a site. An open cluster shows all its volumes.
 const SITE_BYTES_MAX: usize = 64 << 20;
@@ -21,19 +19,6 @@ const SITE_BYTES_MAX: usize = 64 << 20;
 pub const PEER_MAY_BE_UP: &str = "weft-peer-may-be-up";
 
 impl Client {
-    /// Creates a client of another site, with connections that suit a slow or long link.
-    ///
-    /// # Errors
-    /// `Invalid` for a malformed address, or a file that is no credential.
-    pub fn of_peer(addresses: &[String], credential: Option<&Path>) -> Result<Self> {
-        let mut client = Self::new(addresses)?;
-        if credential.is_some() {
-            client = client.with_identity(CredentialStore::open(credential)?.identity());
-        }
-        client.link = agent::Link::Distant;
-        Ok(client)
-    }
-
     /// Reads this client's cluster as a site, with at least the volumes of `scope`, or with all.
     pub async fn site(&self, scope: Option<&Scope>) -> Result<Site> {
         let site = self.read_map(scope).await?.as_site();
@@ -90,7 +75,7 @@ impl Client {
         }
         Err(Error::missing("peer", peer)
             .with_detail("no node that is up has it")
-            .with_hint("add it under [[peer]] to the agents' configuration, and restart the agents"))
+            .with_hint("add it under [[peer]] to the agents' configuration, and reload the agents"))
     }
 
     /// Proposes a step of a replication.

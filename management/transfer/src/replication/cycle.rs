@@ -37,6 +37,7 @@ pub(super) struct Attempt {
     /// The last request before this attempt asked the other site.
     request: u64,
     is_primary: bool,
+    follows_selector: bool,
 }
 
 /// The state of both sites. The map is read first, so the site is at least as recent as every request in the map.
@@ -68,6 +69,7 @@ impl Attempt {
             name: group.name().to_owned(),
             request: group.requested(),
             is_primary: group.is_primary(),
+            follows_selector: group.is_replica() && group.plan().selector.is_some(),
         }
     }
 
@@ -134,6 +136,9 @@ impl Attempt {
 
     async fn follow(&self) -> Result<Ending> {
         let peer = (self.link.open)().map_err(of_peer(&self.link.peer))?;
+        if self.follows_selector {
+            self.link.own.follow_selector(&self.name, &peer).await?;
+        }
         let mut has_copied = false;
         loop {
             let view = self.fetch_view(&peer).await?;

@@ -146,7 +146,7 @@ impl DataService {
                 let volume = map.volumes.get(&id).ok_or_else(not_here)?;
                 if let Some(granted) = origin.access.replicated() {
                     origin.require(
-                        |_| granted.contains(&id),
+                        |_| granted.covers(volume),
                         "read a volume that its credential does not name",
                     )?;
                 } else if let Some(Role::VolumeOperator(pools)) = origin.access.role() {

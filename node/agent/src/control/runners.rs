@@ -58,10 +58,16 @@ fn start_thread(
     map: SharedMap,
 ) -> anyhow::Result<()> {
     let control = config.borrow().control_address();
+    let data_dir = config.borrow().data_dir.clone();
     let run = move || {
         tokio::runtime::LocalRuntime::new()?.block_on(async {
             let client = Client::new([control])?.with_identity(identity);
-            let runners = Rc::new(Runners { client, node, map });
+            let runners = Rc::new(Runners {
+                client,
+                node,
+                map,
+                data_dir,
+            });
             let mut running: Vec<(Subject, JoinHandle<()>)> = Vec::new();
             // A reload leaves the runners alone whose configuration has not changed.
             loop {
@@ -93,13 +99,14 @@ struct Runners {
     client: Client,
     node: NodeId,
     map: SharedMap,
+    data_dir: std::path::PathBuf,
 }
 
 impl Runners {
     async fn run(self: Rc<Self>, subject: Subject) {
         match &subject {
             Subject::Repository(repository) => self.back_up(repository).await,
-            Subject::Peer(peer) => self.replicate(peer).await,
+            Subject::Peer(peer) => _ = tokio::join!(self.replicate(peer), peer.keep_renewing(&self.data_dir)),
         }
     }
 
@@ -153,11 +160,12 @@ impl Runners {
         let work = async || {
             tracing::info!(peer = name, "this node runs the replications from the peer");
             let config = peer.clone();
+            let data_dir = self.data_dir.clone();
             run_replications(
                 self.client.clone(),
                 self.node,
                 name,
-                Box::new(move || config.client()),
+                Box::new(move || config.client(&data_dir)),
             )
             .await;
         };

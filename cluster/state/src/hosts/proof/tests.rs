@@ -34,6 +34,7 @@ fn add_operator(cluster: &mut Checked, name: &str, pool: PoolId) {
         lifetime_seconds: 100,
         renews: true,
         replicated: BTreeSet::new(),
+        selector: None,
     };
     cluster.accept(Command::Security(SecurityCommand::AddCredential {
         name: name.to_owned(),

@@ -1,10 +1,9 @@
 //! The commands of replication, and who may send each.
 
-use std::collections::BTreeSet;
-
 use weft_proto::id::{NodeId, VolumeId};
 
 use crate::command::replication::ReplicationCommand;
+use crate::command::security::Replicable;
 use crate::command::services::ServiceCommand;
 use crate::{ClusterMap, ClusterState, Command, Refusal, Reply};
 
@@ -15,18 +14,21 @@ impl From<ReplicationCommand> for Command {
 }
 
 impl Command {
-    /// Whether a second site may propose this command with a credential for the volumes `granted`.
+    /// Whether a second site may propose this command with a credential for the `granted` volumes of `map`.
     #[must_use]
-    pub fn is_open_to_second_site(&self, granted: &BTreeSet<VolumeId>) -> bool {
+    pub fn is_open_to_second_site(&self, map: &ClusterMap, granted: &Replicable) -> bool {
+        let is_granted = |id: &VolumeId| {
+            granted.volumes.contains(id) || map.volumes.get(id).is_some_and(|volume| granted.covers(volume))
+        };
         match self {
             Self::Service(ServiceCommand::Replication(ReplicationCommand::Take { volumes, .. })) => {
-                volumes.keys().all(|volume| granted.contains(volume))
+                volumes.keys().all(is_granted)
             }
             Self::Service(ServiceCommand::Replication(ReplicationCommand::Retire { points })) => {
-                points.iter().all(|(volume, _)| granted.contains(volume))
+                points.iter().all(|(volume, _)| is_granted(volume))
             }
             Self::Service(ServiceCommand::Replication(ReplicationCommand::Contest { volumes, .. })) => {
-                volumes.is_subset(granted)
+                volumes.iter().all(is_granted)
             }
             _ => false,
         }
@@ -37,16 +39,20 @@ impl ClusterMap {
     /// Whether `node` may send `command` as the runner of a group.
     pub(crate) fn replication_runner_may(&self, node: NodeId, command: &ReplicationCommand) -> bool {
         use ReplicationCommand as C;
-        let (C::Begin { group, .. }
-        | C::Progress { group, .. }
-        | C::Finish { group, .. }
-        | C::Report { group, .. }) = command
-        else {
-            return false;
+        let (name, needs_selector) = match command {
+            C::Begin { group, .. }
+            | C::Progress { group, .. }
+            | C::Finish { group, .. }
+            | C::Report { group, .. } => (group, false),
+            C::Add(replica) => (&replica.group, true),
+            C::Remove { group, .. } => (group, true),
+            _ => return false,
         };
         // `apply` tells the runner of a removed group that the group is gone.
-        self.replication_group(group)
-            .is_none_or(|group| self.replication_runner(group.record) == Some(node))
+        self.replication_group(name).map_or(!needs_selector, |group| {
+            let follows = group.is_replica() && group.plan().selector.is_some();
+            self.replication_runner(group.record) == Some(node) && (follows || !needs_selector)
+        })
     }
 }
 
@@ -111,12 +117,13 @@ impl ClusterState {
                 group,
                 partner,
                 every_seconds,
+                selector,
                 volumes,
                 point,
                 seed,
                 at,
             } => {
-                let enrolment = self.check_enrolment(group, partner, every_seconds, &volumes)?;
+                let enrolment = self.check_enrolment(group, partner, every_seconds, selector, &volumes)?;
                 self.take_point(&enrolment, &volumes, point, seed, at)?
             }
             C::Retire { points } => self.retire_for_second_site(&points),

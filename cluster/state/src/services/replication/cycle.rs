@@ -289,6 +289,7 @@ impl ClusterState {
                     return;
                 };
                 replica.cycle = None;
+                replica.is_joining = false;
                 replica.contents = Some(cycle.target);
                 replica.completed = replica.completed.max(cycle.request);
             });
@@ -312,6 +313,10 @@ impl Replication {
         self.error = match outcome {
             Outcome::Failed(reason) => Some(one_line(reason.as_str().to_owned())),
             Outcome::Idle | Outcome::Final(_) => None,
+            Outcome::Uncovered(reason) => {
+                self.uncovered = reason.as_ref().map(|reason| one_line(reason.as_str().to_owned()));
+                return;
+            }
         };
         let Some(replica) = &mut self.replica else { return };
         let last = if self.error.is_some() {
@@ -322,7 +327,7 @@ impl Replication {
         *last = request.min(replica.requested).max(*last);
         replica.final_point = match outcome {
             Outcome::Final(point) => Some(*point),
-            Outcome::Idle | Outcome::Failed(_) => None,
+            Outcome::Idle | Outcome::Failed(_) | Outcome::Uncovered(_) => None,
         };
     }
 }

@@ -208,7 +208,7 @@ impl<'a> Group<'a> {
     #[must_use]
     pub fn recovery_point(&self) -> Option<(PointId, &'a Snapshot)> {
         let complete = |point: PointId, needs_primaries: bool| {
-            let members = self.members.iter();
+            let members = self.established();
             let snapshots = members
                 .filter(|member| needs_primaries || member.services.replica().is_some())
                 .map(|member| member.services.ready_point(point));
@@ -218,7 +218,7 @@ impl<'a> Group<'a> {
         if let Some(point) = self.yielded() {
             return complete(point, false);
         }
-        let mut newest_first = self.members.first()?.services.points().rev();
+        let mut newest_first = self.established().next()?.services.points().rev();
         newest_first.find_map(|(point, ..)| complete(point, true))
     }
 

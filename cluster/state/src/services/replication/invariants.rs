@@ -56,11 +56,11 @@ pub(crate) fn replicas_keep_a_complete_point(before: &ClusterState, after: &Clus
         let new = after
             .map
             .replication_group(old.name())
-            .filter(|new| new.is_replica());
+            .filter(|new| new.is_replica() && new.members.iter().any(|member| !member.is_joining()));
         if new.is_some_and(|new| new.recovery_point().is_none()) {
             violations.push(format!("replication {} has lost its recovery point", old.name()));
         }
-        for member in &old.members {
+        for member in old.established() {
             let opened = after
                 .map
                 .volumes

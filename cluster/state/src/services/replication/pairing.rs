@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use weft_message::{Message, message};
-use weft_proto::id::{ClusterId, VolumeId};
+use weft_proto::id::ClusterId;
 
 use super::group::Group;
 use crate::command::replication::{Finished, Outcome, ReplicationCommand};
-use crate::command::security::Role;
+use crate::command::security::{Replicable, Role};
 use crate::labels::IN_DOUBT;
 use crate::map::Volume;
 use crate::map::replication::{Cycle, PointId};
@@ -55,10 +55,10 @@ impl Volume {
 impl ClusterMap {
     /// Returns the map as a second site gets it with a credential for the volumes `granted`.
     #[must_use]
-    pub fn as_seen_by_second_site(self, granted: &BTreeSet<VolumeId>) -> Self {
+    pub fn as_seen_by_second_site(self, granted: &Replicable) -> Self {
         let volumes = self
             .volumes_for(Operation::Replicate)
-            .filter(|volume| granted.contains(&volume.id));
+            .filter(|volume| granted.covers(volume));
         let volumes = volumes
             .map(|volume| (volume.id, volume.as_seen_by_second_site()))
             .collect();
@@ -109,7 +109,7 @@ impl ClusterMap {
 impl Site {
     /// A volume that is in no replication pairs only with a replica that has no point yet. Otherwise a stale volume whose
     /// replication was ended could become the source of current data.
-    fn counterpart_of(&self, own: &Volume, own_cluster: ClusterId) -> Option<&Volume> {
+    pub(super) fn counterpart_of(&self, own: &Volume, own_cluster: ClusterId) -> Option<&Volume> {
         let is_new = own.services.replica().is_some() && own.services.points().next().is_none();
         let partner = |source: &Volume| source.services.replication.as_ref().map(|record| record.partner);
         let related = self
@@ -490,6 +490,7 @@ impl Pairing<'_> {
             group: self.group.name().to_owned(),
             partner: self.own_cluster,
             every_seconds: self.group.plan().every_seconds,
+            selector: self.group.plan().selector.clone(),
             volumes: self
                 .pairs
                 .iter()

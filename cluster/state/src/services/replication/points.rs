@@ -8,6 +8,7 @@ use weft_proto::id::{ClusterId, SnapshotId, VolumeId};
 use super::group::Group;
 use super::{INTERVAL_SECONDS, POINT_GAP_SECONDS};
 use crate::command::services::NewSnapshot;
+use crate::labels::Selector;
 use crate::map::Volume;
 use crate::map::replication::{Plan, PointId, Replication};
 use crate::map::schedules::format_interval;
@@ -32,6 +33,7 @@ pub(super) struct Enrolment {
     group: String,
     partner: ClusterId,
     every_seconds: u64,
+    selector: Option<Selector>,
 }
 
 fn snapshot_uuid(seed: [u8; 16], volume: VolumeId) -> [u8; 16] {
@@ -189,6 +191,7 @@ impl ClusterState {
         wanted: String,
         partner: ClusterId,
         every_seconds: u64,
+        selector: Option<Selector>,
         volumes: &BTreeMap<VolumeId, u64>,
     ) -> Result<Enrolment, Refusal> {
         names::check(self.map.level, "group", &wanted)?;
@@ -223,6 +226,7 @@ impl ClusterState {
                 .expect("there are fewer groups than names"),
             partner,
             every_seconds,
+            selector,
         })
     }
 
@@ -263,20 +267,34 @@ impl ClusterState {
             return Ok(false);
         }
         let remembers = self.map.supports(Feature::Doubts);
+        // A volume that joins a group must agree with the other members, since any member's record can stand for the group.
+        let joined = self
+            .map
+            .replication_group(&enrolment.group)
+            .filter(|_| enrolment.selector.is_some());
+        let (term, plan) = joined.map_or((0, Plan::every(enrolment.every_seconds)), |group| {
+            (group.term(), group.plan().clone())
+        });
         for id in volumes.keys() {
             let Volume { uuid, services, .. } = self.volume_mut(*id)?;
             if let Some(newest) = services.snapshots.values_mut().next_back() {
                 newest.set_purpose(Purpose::Point(point));
             }
             let record = services.replication.get_or_insert_with(|| {
-                Box::new(Replication::new(
+                let new = Replication::new(
                     &enrolment.group,
                     *uuid,
                     enrolment.partner,
                     enrolment.every_seconds,
-                ))
+                );
+                Box::new(Replication {
+                    term,
+                    plan: plan.clone(),
+                    ..new
+                })
             });
             record.plan.every_seconds = enrolment.every_seconds;
+            record.plan.selector.clone_from(&enrolment.selector);
             record.last_taken_at = at;
             record.is_contested = false;
             if remembers {
@@ -299,6 +317,7 @@ impl Replication {
             plan: Plan::every(every_seconds),
             replica: None,
             error: None,
+            uncovered: None,
             last_taken_at: 0,
             is_contested: false,
             taken_points: 0,

@@ -51,6 +51,10 @@ impl ClusterState {
                 replica.every_seconds,
             )
         };
+        let record = match self.map.replication_group(&replica.group).filter(Group::may_grow) {
+            Some(group) => group.joined_by(record),
+            None => record,
+        };
         let (reply, is_new) = self.create_with_key(replica.new, replica.key)?;
         if let Reply::Volume(id) = reply
             && is_new
@@ -68,6 +72,10 @@ impl ClusterState {
         if !replica.new.allowed_hosts.is_empty() {
             return Err(invalid("replica", "no hosts"));
         }
+        let may_grow = self
+            .map
+            .replication_group(name)
+            .is_some_and(|group| group.may_grow());
         let mut members = 0;
         for (volume, record) in self.map.replication_records() {
             if record.lineage == replica.lineage {
@@ -82,9 +90,9 @@ impl ClusterState {
             }
             // A later member would lack the group's recovery point.
             let has_started = record.plan.peer.is_some() || !volume.services.snapshots.is_empty();
-            if has_started || record.replica.is_none() || record.partner != replica.partner {
+            if has_started && !may_grow || record.replica.is_none() || record.partner != replica.partner {
                 return Err(conflict(message!(
-                    "replication {name} exists, and a group cannot grow; choose another name with --name"
+                    "replication {name} exists, and only a selector makes a group grow; choose another name with --name"
                 )));
             }
             members += 1;
@@ -128,6 +136,7 @@ impl ClusterState {
             }
             plan.every_seconds = change.every_seconds.unwrap_or(plan.every_seconds);
             plan.max_bytes_per_second = change.max_bytes_per_second.unwrap_or(plan.max_bytes_per_second);
+            plan.selector = change.selector.clone().or(plan.selector.take());
             plan.is_paused = change.is_paused.unwrap_or(plan.is_paused);
         }))
     }
@@ -259,13 +268,29 @@ impl ClusterState {
         if group.yielded().is_some() && !is_forced {
             return Err(conflict(group.may_have_a_successor()));
         }
-        for id in group.ids() {
+        let (members, late): (Vec<&Volume>, Vec<&Volume>) = group
+            .members
+            .iter()
+            .partition(|member| !member.is_joining() || member.services.ready_point(point).is_some());
+        if let Some(member) = late.first().filter(|_| !is_forced) {
+            return Err(conflict(message!(
+                "the first copy of {} has not finished; run `weft replication sync {name} --wait`",
+                member.name
+            )));
+        }
+        let members = Vec::from_iter(members.iter().map(|member| member.id));
+        let late = BTreeSet::from_iter(late.iter().map(|member| member.id));
+        if !late.is_empty() {
+            self.end_replication(name, &late)?;
+        }
+        for id in members {
             if self.volume(id)?.services.replica().is_some() {
                 self.open_replica(id, point)?;
             }
             self.change_records(&[id], |record| {
                 record.term = term;
                 record.error = None;
+                record.uncovered = None;
                 record.plan.is_paused = false;
             });
         }
@@ -344,6 +369,7 @@ impl Ending {
         };
         let newest = services.points().rfind(|(.., snapshot)| snapshot.is_ready());
         let newest = newest.map(|(point, ..)| point);
+        let common = common.filter(|point| !replica.is_joining || services.ready_point(*point).is_some());
         match replica.yielded.or(common).or(newest) {
             Some(point) if services.ready_point(point).is_some() => Self::Revert(point),
             None if !services.snapshots.values().any(Snapshot::is_ready) => Self::Delete,
@@ -434,16 +460,25 @@ impl Group<'_> {
         )
     }
 
-    /// Returns what keeps the group from being copied.
+    /// Whether these are primaries, and the other site has said that it has primaries too.
     #[must_use]
-    pub fn problem(&self) -> Option<Message> {
+    pub fn is_contested(&self) -> bool {
         let mut records = self
             .members
             .iter()
             .flat_map(|member| &member.services.replication);
-        let is_contested = records.any(|record| record.is_contested);
-        is_contested
-            .then(|| self.has_two_primaries())
-            .or_else(|| self.record.error.as_ref().map(Message::from))
+        records.any(|record| record.is_contested)
+    }
+
+    /// Returns what keeps the group from being copied.
+    #[must_use]
+    pub fn problem(&self) -> Option<Message> {
+        self.is_contested().then(|| self.has_two_primaries()).or_else(|| {
+            self.record
+                .error
+                .as_ref()
+                .or(self.record.uncovered.as_ref())
+                .map(Message::from)
+        })
     }
 }

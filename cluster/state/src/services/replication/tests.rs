@@ -1,6 +1,7 @@
 //! Replication between two modelled sites. Every invariant is checked after each command.
 
 mod random;
+mod selection;
 mod sites;
 mod worst_day;
 
@@ -11,6 +12,7 @@ use weft_proto::id::{NodeId, VolumeId};
 
 use super::pairing::Step;
 use crate::command::replication::{Outcome, ReplicationCommand as C};
+use crate::command::security::Replicable;
 use crate::command::services::{HoldCommand, NewSnapshot, ServiceCommand};
 use crate::health::assess;
 use crate::map::replication::PointId;
@@ -28,6 +30,17 @@ fn replicated() -> Sites {
     sites.write(A, 1, 3);
     sites.cycle(B);
     sites
+}
+
+fn naming(volumes: impl IntoIterator<Item = VolumeId>) -> Replicable {
+    Replicable {
+        volumes: volumes.into_iter().collect(),
+        selector: None,
+    }
+}
+
+fn is_open(command: &Command, granted: impl IntoIterator<Item = VolumeId>) -> bool {
+    command.is_open_to_second_site(&Default::default(), &naming(granted))
 }
 
 fn failure(step: Step) -> String {
@@ -281,8 +294,8 @@ fn a_second_site_keeps_at_most_two_points_and_can_do_nothing_else() {
     let now = sites.now;
     let early = take(&sites, 101, now + 1);
     let second = Command::from(take(&sites, 102, now + 10));
-    assert!(second.is_open_to_second_site(&granted));
-    assert!(!second.is_open_to_second_site(&[sites.sites[A].ids[0]].into()));
+    assert!(is_open(&second, granted.clone()));
+    assert!(!is_open(&second, [sites.sites[A].ids[0]]));
     let site = &mut sites.sites[A];
     site.refuses(early, "at most one point in 3 s");
     site.cluster.accept(second.clone());
@@ -300,11 +313,7 @@ fn a_second_site_keeps_at_most_two_points_and_can_do_nothing_else() {
         .into(),
         site.group().promotion(PointId(1), true).into(),
     ];
-    assert!(
-        !others
-            .iter()
-            .any(|command| command.is_open_to_second_site(&granted))
-    );
+    assert!(!others.iter().any(|command| is_open(command, granted.clone())));
 
     sites.settle();
     sites.demote(A);
@@ -336,7 +345,7 @@ fn a_second_site_sees_only_its_volumes_without_hosts_keys_and_other_snapshots() 
         .unwrap()
         .services
         .encrypt_with("k", "private");
-    let seen = map.as_seen_by_second_site(&[volume].into());
+    let seen = map.as_seen_by_second_site(&naming([volume]));
     assert_eq!(Vec::from_iter(seen.volumes.keys()), [&volume]);
     assert_eq!(seen.volumes[&volume].services.points().count(), 1);
     assert!(!format!("{seen:?}").contains("private"));
@@ -599,8 +608,8 @@ fn a_site_learns_that_the_other_has_taken_over_without_asking() {
     sites.force(B);
     sites.settle();
     let delayed = Command::from(notice(&sites).unwrap());
-    assert!(delayed.is_open_to_second_site(&sites.sites[A].ids.iter().copied().collect()));
-    assert!(!delayed.is_open_to_second_site(&BTreeSet::new()));
+    assert!(is_open(&delayed, sites.sites[A].ids));
+    assert!(!is_open(&delayed, []));
     sites.sites[A].cluster.accept(delayed.clone());
     assert_says!(problem(&sites).unwrap(), "^both sites have a primary");
     assert_eq!(notice(&sites), None);

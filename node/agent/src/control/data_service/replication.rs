@@ -299,6 +299,7 @@ impl DataService {
             .find(|peer| peer.name == name)
             .cloned();
         let peer = peer.ok_or_else(|| Status::not_found("this agent has no such peer"))?;
+        let data_dir = self.config.borrow().data_dir.clone();
         let permit = self.admit()?;
         // The peer's map may be large, and this thread sends Raft's heartbeats.
         let described = tokio::task::spawn_blocking(move || {
@@ -306,7 +307,7 @@ impl DataService {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()?;
-            let site = runtime.block_on(async { peer.client()?.site(scope.as_ref()).await });
+            let site = runtime.block_on(async { peer.client(&data_dir)?.site(scope.as_ref()).await });
             let site = site.map_err(|error| {
                 let mut status = Status::failed_precondition(format!("peer {name}: {}", error.message()));
                 if error.kind() != weft_client::ErrorKind::Unreachable {

@@ -1,0 +1,146 @@
+//! Groups that follow a selector: which volumes join, and which leave. Level 9.
+
+use std::collections::BTreeSet;
+
+use weft_message::{Message, message};
+use weft_proto::id::VolumeId;
+
+use super::group::Group;
+use super::pairing::Site;
+use crate::command::replication::ReplicationCommand;
+use crate::labels::{Labels, Selector};
+use crate::map::Volume;
+use crate::map::replication::{Replica, Replication};
+use crate::model::Operation;
+use crate::{ClusterMap, ClusterState, Refusal};
+
+impl Volume {
+    /// Whether this is a replica that has joined a running group, and has not completed a cycle with that group.
+    #[must_use]
+    pub fn is_joining(&self) -> bool {
+        self.services.replica().is_some_and(|replica| replica.is_joining)
+    }
+}
+
+impl Site {
+    /// Returns the volumes that `selector` selects, and that hosts can use.
+    pub fn selected<'a>(&'a self, selector: &'a Selector) -> impl Iterator<Item = &'a Volume> {
+        let usable = self.volumes.iter().filter(|volume| volume.allows(Operation::Use));
+        usable.filter(|volume| selector.matches(&volume.services.labels))
+    }
+}
+
+impl<'a> Group<'a> {
+    /// Returns the members that the recovery point has to cover.
+    pub fn established(&self) -> impl Iterator<Item = &'a Volume> + Clone {
+        let has_others = self.members.iter().any(|member| !member.is_joining());
+        let members = self.members.iter().copied();
+        members.filter(move |member| !has_others || !member.is_joining())
+    }
+
+    /// Whether the runner may add a replica. A cycle in progress has no place for the new member.
+    pub(super) fn may_grow(&self) -> bool {
+        let plan = self.plan();
+        plan.selector.is_some()
+            && plan.peer.is_some()
+            && self.is_replica()
+            && self.yielded().is_none()
+            && !self.is_copying()
+    }
+
+    /// Returns the record of a replica that joins the group.
+    pub(super) fn joined_by(&self, new: Replication) -> Replication {
+        let requested = self.requested();
+        Replication {
+            term: self.term(),
+            plan: self.plan().clone(),
+            replica: Some(Replica {
+                is_joining: true,
+                requested,
+                completed: self.completed(),
+                ..Replica::default()
+            }),
+            ..new
+        }
+    }
+
+    /// Returns each member with its source, unless the member has lost its source. Returns `None` if the group must not change:
+    /// a site that is in doubt may lack volumes which it should have.
+    fn sources_at<'s>(
+        &self,
+        map: &ClusterMap,
+        site: &'s Site,
+    ) -> Option<Vec<(&'a Volume, Option<&'s Volume>)>> {
+        let selector = self.plan().selector.as_ref()?;
+        let own_cluster = map.cluster.as_ref()?.id;
+        let is_selected = |source: &&Volume| selector.matches(&source.services.labels);
+        let source_of = |own: &&'a Volume| (*own, site.counterpart_of(own, own_cluster).filter(is_selected));
+        let is_in_doubt = site
+            .selected(selector)
+            .any(|source| source.services.is_in_doubt());
+        (self.is_replica() && site.cluster == self.record.partner && !is_in_doubt)
+            .then(|| self.members.iter().map(source_of).collect())
+    }
+
+    /// Returns the command with which the members leave whose sources are deleted or no longer selected. The last members stay,
+    /// since a site that shows no source at all is more likely to have a fault.
+    #[must_use]
+    pub fn departures(&self, map: &ClusterMap, site: &Site) -> Option<ReplicationCommand> {
+        let sources = self.sources_at(map, site)?;
+        let gone = sources.iter().filter(|(_, source)| source.is_none());
+        let volumes = BTreeSet::from_iter(gone.map(|(own, _)| own.id));
+        (!volumes.is_empty() && volumes.len() < sources.len()).then(|| ReplicationCommand::Remove {
+            group: self.name().to_owned(),
+            volumes,
+        })
+    }
+
+    /// Returns the selected volumes of `site` that have no replica, or `None` if the group cannot grow now. `map` must have the
+    /// replicas of those volumes, whichever group has them.
+    #[must_use]
+    pub fn arrivals<'s>(&'s self, map: &ClusterMap, site: &'s Site) -> Option<Vec<&'s Volume>> {
+        let sources = self.sources_at(map, site).filter(|_| self.may_grow())?;
+        let mut sources = sources.iter().filter_map(|(_, source)| *source);
+        if sources.any(|source| source.services.replica().is_some()) {
+            return None;
+        }
+        let paired = BTreeSet::from_iter(map.replication_records().map(|(_, record)| record.lineage));
+        let selected = site.selected(self.plan().selector.as_ref()?);
+        Some(Vec::from_iter(
+            selected.filter(|source| !paired.contains(&source.lineage())),
+        ))
+    }
+
+    /// Says which volume of `map` the selector of these primaries selects, and the other site has not taken over yet.
+    #[must_use]
+    pub fn unreplicated(&self, map: &ClusterMap) -> Option<Message> {
+        let selector = self.plan().selector.as_ref()?;
+        let volume = map.volumes_for(Operation::Use).find(|volume| {
+            volume.services.replication.is_none() && selector.matches(&volume.services.labels)
+        })?;
+        Some(message!(
+            "volume {} has the labels {selector}, and no replica yet; run `weft replication sync {} --wait` at the other site, \
+             or change the volume's labels",
+            volume.name,
+            self.name()
+        ))
+    }
+}
+
+impl ClusterState {
+    /// Takes a primary out of its group if the group's selector has selected its `former` labels, and does not select its present ones.
+    pub(crate) fn leave_if_unselected(&mut self, id: VolumeId, former: &Labels) -> Result<(), Refusal> {
+        let volume = self.volume(id)?;
+        let record = volume.services.replication.as_deref();
+        let Some(record) = record.filter(|_| volume.allows(Operation::Lead)) else {
+            return Ok(());
+        };
+        let selector = record.plan.selector.as_ref();
+        if selector
+            .is_some_and(|selector| selector.matches(former) && !selector.matches(&volume.services.labels))
+        {
+            self.end_replication(&record.group.clone(), &[id].into())?;
+        }
+        Ok(())
+    }
+}
