@@ -67,14 +67,31 @@ impl Client {
     /// Starts or extends a node's maintenance: for `duration` from now, its absence starts no rebuild.
     ///
     /// # Errors
-    /// `Invalid` unless the duration is between a second and [`MAINTENANCE_MAX`].
-    pub async fn start_maintenance(&self, name: &str, duration: Duration) -> Result<Maintenance> {
+    /// `Invalid` unless the duration is between a second and [`MAINTENANCE_MAX`]. Without `force`, `Refused` if the node is up and
+    /// [may not stop](Self::ok_to_stop).
+    pub async fn start_maintenance(
+        &self,
+        name: &str,
+        duration: Duration,
+        force: bool,
+    ) -> Result<Maintenance> {
         if !(Duration::from_secs(1)..=MAINTENANCE_MAX).contains(&duration) {
             return Err(Error::invalid(format!(
                 "a maintenance of {} is invalid: use 1s to {}",
                 format_duration(duration),
                 format_duration(MAINTENANCE_MAX)
             )));
+        }
+        if !force && view::node_is_up(node_named(&self.map_without_volumes().await?, name)?) {
+            let verdict = self.ok_to_stop(&[name.to_owned()]).await?;
+            if !verdict.ok {
+                let reasons = verdict.reasons.join("; ");
+                return Err(
+                    Error::refused(format!("node {name} may not stop now: {reasons}")).with_hint(
+                        weft_message::message!("remove the cause, or accept the outage with --force"),
+                    ),
+                );
+            }
         }
         self.set_maintenance(name, Some(duration)).await
     }

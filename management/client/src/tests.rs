@@ -305,7 +305,7 @@ fn malformed_arguments_are_rejected_before_any_request() {
         rejects(client.change_volume("v", &change));
     }
     rejects(client.set_pool_geometry("p", Geometry { k: 2, m: 0 }));
-    rejects(client.start_maintenance("n", MAINTENANCE_MAX * 2));
+    rejects(client.start_maintenance("n", MAINTENANCE_MAX * 2, false));
     rejects(client.remove_drive_to_erase("d", Some(Path::new("relative"))));
     rejects(client.events(&EventQuery::latest(0)));
     rejects(client.change_settings(&SettingsChange {
@@ -370,7 +370,7 @@ fn operations_are_send(
     send(client.drain_progress(Target::Node("")));
     send(client.remove_drive_to_erase("", None));
     send(client.erase_drive(removed));
-    send(client.start_maintenance("", MAINTENANCE_MAX));
+    send(client.start_maintenance("", MAINTENANCE_MAX, false));
     send(client.stop_maintenance(""));
     send(client.ok_to_stop(&[]));
     send(client.settings());

@@ -89,13 +89,17 @@ pub(crate) enum NodeCommand {
 /// `weft node maintenance …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum MaintenanceCommand {
-    /// Start or extend a node's maintenance. Until the maintenance ends, the node's absence starts no rebuild.
+    /// Start or extend a node's maintenance. Until the maintenance ends, the node's absence starts no rebuild. The command
+    /// refuses a node that is up and may not stop.
     Start {
         /// Node name.
         node: String,
         /// Time after which the maintenance ends by itself, such as 30m or 4h; at most 7d.
         #[arg(long = "for", value_name = "DURATION", default_value = "1h", value_parser = parse_duration)]
         duration: Duration,
+        /// Start the maintenance even if volumes or the metadata service would stop with the node.
+        #[arg(long)]
+        force: bool,
     },
     /// End a node's maintenance.
     Stop {
@@ -152,15 +156,21 @@ impl Session {
                 self.print_stop_verdict(&verdict)?;
             }
             NodeCommand::Unreserve { holder } => self.unreserve(holder.as_deref()).await?,
-            NodeCommand::Maintenance(MaintenanceCommand::Start { node, duration }) => {
-                self.output.one(&self.client.start_maintenance(&node, duration).await?, |started| {
-                    format!(
-                        "node {node} is in maintenance for {}, until {}: its absence starts no rebuild; check \
-                         `weft node ok-to-stop {node}` before you stop it\n",
-                        format_duration(duration),
-                        timestamp(started.maintenance_until.unwrap_or_default())
-                    )
-                });
+            NodeCommand::Maintenance(MaintenanceCommand::Start {
+                node,
+                duration,
+                force,
+            }) => {
+                self.output.one(
+                    &self.client.start_maintenance(&node, duration, force).await?,
+                    |started| {
+                        format!(
+                            "node {node} is in maintenance for {}, until {}: its absence starts no rebuild\n",
+                            format_duration(duration),
+                            timestamp(started.maintenance_until.unwrap_or_default())
+                        )
+                    },
+                );
             }
             NodeCommand::Maintenance(MaintenanceCommand::Stop { node }) => {
                 self.output.one(

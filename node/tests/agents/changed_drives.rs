@@ -221,7 +221,9 @@ fn shards_that_a_moved_drive_puts_on_one_server_are_separated() {
         ["moved", "spare", "away"].map(|name| folder.path().join(format!("{name}.img")));
     // While n3 has a drive that is expected back, separation waits for it. Without one the volume would be narrowed at once.
     fs::File::create_new(&spare).unwrap().set_len(128 * MIB).unwrap();
-    agents.weft_ok(&["node", "maintenance", "start", "n3"]).unwrap();
+    agents
+        .weft_ok(&["node", "maintenance", "start", "n3", "--force"])
+        .unwrap();
     add(&agents, 2, &spare, &[]).unwrap();
     agents.kill(2).unwrap();
     fs::rename(drive_path(&agents, 2), &moved).unwrap();

@@ -104,7 +104,9 @@ pub(super) fn operations() -> Vec<Operation> {
             async |call, given: Maintenance| {
                 let duration = given.seconds.map_or(Duration::from_secs(3600), Bounded::seconds);
                 Ok(Json(
-                    call.client().start_maintenance(&call["node"], duration).await?,
+                    call.client()
+                        .start_maintenance(&call["node"], duration, given.force)
+                        .await?,
                 ))
             },
         ),
@@ -179,6 +181,9 @@ struct NodeChange {
 struct Maintenance {
     /// The time after which it ends by itself. Default: an hour.
     seconds: Option<Bounded<1, { MAINTENANCE_MAX.as_secs() }>>,
+    /// Start it even if the node is up and may not stop.
+    #[serde(default)]
+    force: bool,
 }
 
 /// Returns the names of `nodes`, and of the nodes in `racks`.

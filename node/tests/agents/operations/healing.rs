@@ -160,7 +160,7 @@ fn lose_the_leader_for_good(agents: &mut Agents) {
     let absent = follower_with_drive(agents);
     expect(
         agents,
-        &format!("node maintenance start {}", name(agents, absent)),
+        &format!("node maintenance start {} --force", name(agents, absent)),
         0,
         "maintenance",
     );

@@ -158,6 +158,7 @@ fn planned_restart(agents: &mut Agents) {
 
     agents.kill(2).unwrap();
     // Before the leader has noticed.
+    expect(agents, "node maintenance start n2", 4, "may not stop now");
     expect(agents, "node ok-to-stop n2", 1, "NOT ok");
     eventually(agents, "health", 1, "volume_critical");
     eventually(agents, "node list", 0, "down, maintenance");
