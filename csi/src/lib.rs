@@ -105,7 +105,10 @@ impl Driver {
         let repaired = host.clone();
         let repairer = async {
             match repaired {
-                Some(host) => node::keep_repairing(host).await,
+                Some(host) => tokio::select! {
+                    never = node::keep_repairing(Arc::clone(&host)) => never,
+                    never = node::keep_trimming(host) => never,
+                },
                 None => std::future::pending().await,
             }
         };

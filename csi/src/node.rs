@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tonic::{Request, Response, Status};
 use weft_client::values::{Kind, Network};
-use weft_host::{Host, Repairer, Target, check, filesystem, loop_device, mounts};
+use weft_host::{Host, Repairer, Target, check, filesystem, loop_device, mounts, trim};
 use weft_proto::fabrics::TransportType;
 use weft_proto::tcp::Digests;
 
@@ -151,6 +151,15 @@ pub(crate) async fn keep_repairing(host: Arc<Host>) -> Infallible {
     }
 }
 
+/// Trims the staged file systems, each once a day.
+pub(crate) async fn keep_trimming(host: Arc<Host>) -> Infallible {
+    loop {
+        let host = Arc::clone(&host);
+        let _ = tokio::task::spawn_blocking(move || trim::start_due(&host, None)).await;
+        tokio::time::sleep(trim::CHECK_INTERVAL).await;
+    }
+}
+
 fn stage(
     host: &Host,
     id: &str,
@@ -192,6 +201,7 @@ fn stage(
         found
     } else {
         let kind = volume.find_or_create_filesystem(wanted)?;
+        host.note_mount_options(id, &options.join(",")).map_err(failed)?;
         volume.check_and_mount(path, &kind, options, is_read_only)?;
         kind
     };
@@ -335,6 +345,7 @@ impl Node for NodeService {
             absolute("staging_target_path", &request.path)?,
         );
         let unstage = move |host: &Host, id: &str| {
+            let _paused = trim::pause(host, id);
             mounts::unmount(&path)?;
             if let Some(device) = host.device(id) {
                 let views = loop_device::over(&device);

@@ -26,6 +26,7 @@ mod record;
 mod repair;
 pub mod superblock;
 mod tools;
+pub mod trim;
 pub mod users;
 pub mod view;
 

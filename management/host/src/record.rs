@@ -85,6 +85,11 @@ impl Record {
         self.0.with_extension("options")
     }
 
+    /// Has the time of the last trim as its own.
+    pub(crate) fn trim_file(&self) -> PathBuf {
+        self.0.with_extension("trimmed")
+    }
+
     pub(crate) fn log_file(&self) -> PathBuf {
         self.0.with_extension("paths.log")
     }
@@ -96,6 +101,7 @@ impl Record {
             self.user_file(),
             self.options_file(),
             self.log_file(),
+            self.trim_file(),
             self.0.with_extension("paths"),
             self.0.with_extension("digests"),
         ] {

@@ -143,6 +143,7 @@ fn is_mounted_at(host: &Host, volume: &str, directory: &Path) -> bool {
 
 fn unmount_if_mounted(host: &Host, volume: &str, directory: &Path) -> anyhow::Result<()> {
     if is_mounted_at(host, volume, directory) {
+        let _paused = weft_host::trim::pause(host, volume);
         mounts::unmount(directory)?;
     }
     Ok(())

@@ -14,7 +14,7 @@ use anyhow::Context as _;
 use clap::Subcommand;
 use weft_client::poll_interval;
 use weft_host::links::{self, Link};
-use weft_host::{Host, Method, Repairer, Target, filesystem};
+use weft_host::{Host, Method, Repairer, Target, filesystem, trim};
 
 use super::identity::check_hardware;
 use super::map::{self, SavedMapping};
@@ -50,7 +50,7 @@ pub(crate) enum MountHelperCommand {
         /// The link's name.
         name: String,
     },
-    /// Repair a volume's paths until the file on standard input is removed.
+    /// Repair a volume's paths, and trim a mount's file system, until the file on standard input is removed.
     RepairPaths {
         /// Volume name.
         name: String,
@@ -207,12 +207,18 @@ fn repair_paths(name: &str, state_dir: PathBuf) -> anyhow::Result<()> {
     let log = File::from(std::io::stdin().as_fd().try_clone_to_owned()?);
     let mut repairer = Repairer::default();
     let mut due = Instant::now();
+    let mut trim_due = Instant::now() + trim::CHECK_INTERVAL;
     // A disconnect removes the file.
     while log.metadata()?.nlink() > 0 {
         if Instant::now() >= due {
             links::remove_outdated();
             let interval = repairer.run(&host, Some(name));
             due = Instant::now() + interval;
+        }
+        // The file system on a mapping belongs to its user.
+        if Instant::now() >= trim_due && Link::of_key(name).is_none() {
+            trim::start_due(&host, Some(name));
+            trim_due = Instant::now() + trim::CHECK_INTERVAL;
         }
         std::thread::sleep(RETRY);
     }

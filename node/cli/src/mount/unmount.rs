@@ -106,6 +106,7 @@ impl Session {
         directory: &Path,
     ) -> Result<bool> {
         if mount.is_mounted {
+            let _paused = weft_host::trim::pause(host, mount.local);
             mounts::unmount(directory)?;
         }
         match &mount.saved {

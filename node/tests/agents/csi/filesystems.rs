@@ -489,3 +489,47 @@ fn a_dead_or_damaged_file_system_is_reported_and_checked() {
         }
     });
 }
+
+#[test]
+#[ignore = "needs root, FUSE and loop devices"]
+fn the_node_service_gives_the_space_of_deleted_files_back_unless_a_class_opts_out() {
+    let folder = folder();
+    let agents = common::cluster(folder.path(), 3, 256);
+    let has_data = async |volume: &str| {
+        let contents = client(&agents).contents(volume).await.unwrap();
+        let mut marked = 0;
+        for offset in (0..contents.size_bytes()).step_by(MIB as usize) {
+            let data = contents
+                .read(ByteRange {
+                    offset,
+                    length: MIB as u64,
+                })
+                .await
+                .unwrap();
+            marked += data.chunks(4096).filter(|block| *block == [0x5a; 4096]).count();
+        }
+        marked > 0
+    };
+    on_host(async {
+        let driver = Driver::start(&agents, folder.path(), "one");
+        for (volume, flags) in [("kept", vec!["X-fstrim.notrim".to_owned()]), ("trimmed", vec![])] {
+            let mut usage = capability("ext4", Mode::SingleNodeWriter);
+            usage.mount.as_mut().unwrap().mount_flags = flags;
+            driver.create(claim(volume, 16, "", &usage)).await.unwrap();
+            let directory = driver.mount(volume, &usage, &[]).await;
+            fs::write(directory.join("file"), vec![0x5a; 2 << 20]).unwrap();
+            tool("sync", &["--file-system"], &directory);
+            fs::remove_file(directory.join("file")).unwrap();
+            tool("sync", &["--file-system"], &directory);
+            assert!(has_data(volume).await);
+        }
+        // A new process checks at once.
+        drop(driver);
+        let driver = Driver::start(&agents, folder.path(), "one");
+        let trimmed = async { while has_data("trimmed").await {} };
+        tokio::time::timeout(common::IO_TIMEOUT, trimmed).await.unwrap();
+        assert!(has_data("kept").await);
+        driver.unmount("kept").await;
+        driver.unmount("trimmed").await;
+    });
+}
