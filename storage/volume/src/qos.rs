@@ -13,6 +13,7 @@ use weft_block::{BlockDevice, Device, DeviceInfo, Durability, Io};
 use weft_buffer::{Bytes, List};
 use weft_proto::units::{Lba, LbaRange};
 
+use crate::engine::HostIo;
 use crate::seams::{Env, Timestamp};
 use crate::sync::{Notify, timeout_at};
 
@@ -75,6 +76,7 @@ impl Scheduler {
             window: Cell::new(u64::MAX),
             demand: Cell::new(0),
             delayed: Cell::new(0),
+            waited: Default::default(),
         });
         self.throttles.borrow_mut().push(Rc::downgrade(&shared));
         self.compare_weights();
@@ -124,6 +126,14 @@ fn have_different_weights(throttles: &[Rc<Shared>]) -> bool {
         .any(|pair| pair[0].weight() != pair[1].weight())
 }
 
+/// What a command does.
+#[derive(Clone, Copy)]
+enum Kind {
+    Read,
+    Write,
+    Other,
+}
+
 /// A command that waits for its turn.
 struct Waiting {
     bytes: u64,
@@ -147,6 +157,8 @@ struct Shared {
     /// The most commands outstanding since the last division.
     demand: Cell<u64>,
     delayed: Cell<u64>,
+    /// The time that commands have waited in the queue, by [`Kind`].
+    waited: [Cell<Duration>; 3],
 }
 
 /// Counts a command as in flight.
@@ -244,6 +256,16 @@ impl Throttle {
         self.0.delayed.get()
     }
 
+    /// Returns the latencies of `io` as hosts see them, with the time that the commands have waited here.
+    #[must_use]
+    pub fn with_waits(&self, io: HostIo) -> HostIo {
+        HostIo {
+            read_time: io.read_time + self.0.waited[Kind::Read as usize].get(),
+            write_time: io.write_time + self.0.waited[Kind::Write as usize].get(),
+            ..io
+        }
+    }
+
     /// Whether commands go straight to the device.
     #[inline]
     fn is_open(&self) -> bool {
@@ -263,12 +285,17 @@ impl Throttle {
             return read(&self.0.device);
         }
         match self.info().check_read(range) {
-            Ok(bytes) => self.submit(bytes as u64, read),
+            Ok(bytes) => self.submit(Kind::Read, bytes as u64, read),
             Err(error) => Io::ready(Err(error)),
         }
     }
 
-    fn submit<T: 'static>(&self, bytes: u64, command: impl FnOnce(&Device) -> Io<T> + 'static) -> Io<T> {
+    fn submit<T: 'static>(
+        &self,
+        kind: Kind,
+        bytes: u64,
+        command: impl FnOnce(&Device) -> Io<T> + 'static,
+    ) -> Io<T> {
         let shared = &self.0;
         shared
             .demand
@@ -284,9 +311,12 @@ impl Throttle {
         }
         let started = Rc::new(Oneshot::default());
         let waiter = Rc::downgrade(&started);
+        let queued_at = shared.scheduler.env.now();
         // A command whose caller has gone is not started.
         let start = Box::new(move |in_flight: InFlight| {
             if let Some(waiter) = waiter.upgrade() {
+                let wait = Duration::from_nanos(in_flight.0.scheduler.env.now().0 - queued_at.0);
+                in_flight.0.waited[kind as usize].update(|sum| sum + wait);
                 waiter.complete((command(&in_flight.0.device), in_flight));
             }
         });
@@ -320,14 +350,16 @@ impl BlockDevice for Throttle {
             return self.0.device.write(start, data, durability);
         }
         let (bytes, data) = (data.iter().map(|part| part.len() as u64).sum(), data.to_vec());
-        self.submit(bytes, move |device| device.write(start, &data, durability))
+        self.submit(Kind::Write, bytes, move |device| {
+            device.write(start, &data, durability)
+        })
     }
 
     fn write_zeroes(&self, range: LbaRange, deallocate: bool, durability: Durability) -> Io<()> {
         if self.is_open() {
             return self.0.device.write_zeroes(range, deallocate, durability);
         }
-        self.submit(0, move |device| {
+        self.submit(Kind::Other, 0, move |device| {
             device.write_zeroes(range, deallocate, durability)
         })
     }
@@ -336,7 +368,7 @@ impl BlockDevice for Throttle {
         if self.is_open() {
             return self.0.device.deallocate(ranges);
         }
-        self.submit(0, move |device| device.deallocate(ranges))
+        self.submit(Kind::Other, 0, move |device| device.deallocate(ranges))
     }
 
     /// A flush covers only completed writes, so it need not wait behind the others.

@@ -227,6 +227,18 @@ impl Presenter {
         self.engines.borrow().get(&volume)?.filters.clone()
     }
 
+    /// Adds to `io` the time that commands have waited at the volume's throttle.
+    pub(super) fn with_waits(
+        &self,
+        volume: VolumeId,
+        io: weft_volume::engine::HostIo,
+    ) -> weft_volume::engine::HostIo {
+        let engines = self.engines.borrow();
+        engines
+            .get(&volume)
+            .map_or(io, |found| found.throttle.with_waits(io))
+    }
+
     /// Returns the number of commands that have waited at the volume's throttle.
     pub(super) fn delayed_commands(&self, volume: VolumeId) -> u64 {
         let engines = self.engines.borrow();

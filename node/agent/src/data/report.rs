@@ -109,7 +109,7 @@ impl Shard {
             }
             // Not the engine's own lease, which lapses for a moment whenever it seals a band.
             volume.leased = history.counts_as_leased(now, has_lease);
-            let io = engine.host_io();
+            let io = self.presenter.with_waits(*id, engine.host_io());
             history.update_rates(now, io, volume);
             history.update_usage(now, &engine, self.ownership.is_idle(*id), volume);
             let is_store = || {

@@ -99,7 +99,7 @@ weft_proto::metrics! {
     HOST_BYTES = "weft_volume_host_bytes_total", Counter, "bytes", ["volume", "op"],
         "Bytes of a volume's reads and writes. An owner exports this metric for its 250 oldest volumes.";
     HOST_SECONDS = "weft_volume_host_seconds_total", Counter, "seconds", ["volume", "op"],
-        "Sum of the latencies of a volume's reads and writes in its engine. An owner exports this metric for its 250 \
+        "Sum of the latencies of a volume's reads and writes at its owner, with the wait for a limit. An owner exports this metric for its 250 \
          oldest volumes.";
     VOLUME_SIZE = "weft_volume_size_bytes", Gauge, "bytes", ["volume"],
         "Size of a volume. An owner exports this metric for its 250 oldest volumes.";

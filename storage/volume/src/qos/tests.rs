@@ -139,6 +139,8 @@ fn the_lower_limit_holds_after_one_burst_and_changes_at_once() {
     throttle.set_limits(FREE);
     scene.expect(&[(&count, 20_000)]);
     assert!(throttle.is_open() && throttle.delayed_commands() > 2000);
+    let io = throttle.with_waits(HostIo::default());
+    assert!(io.read_time + io.write_time > Duration::from_secs(1), "{io:?}");
 }
 
 #[test]
