@@ -44,7 +44,10 @@ pub(crate) fn check(outage: Outage<'_>, reports: &Reports, found: &mut Findings)
             continue;
         }
         if !map.in_service(drive) {
-            check_missing(outage, drive, found);
+            let is_replaced = reports
+                .values()
+                .any(|report| report.drives.replaced.contains(&drive.id));
+            check_missing(outage, drive, is_replaced, found);
             continue;
         }
         if map.is_outdated(drive) {
@@ -131,7 +134,7 @@ pub(crate) fn check(outage: Outage<'_>, reports: &Reports, found: &mut Findings)
     }
 }
 
-fn check_missing(outage: Outage<'_>, drive: &Drive, found: &mut Findings) {
+fn check_missing(outage: Outage<'_>, drive: &Drive, is_replaced: bool, found: &mut Findings) {
     let map = outage.map;
     let name = &drive.name;
     let is_home_down = match drive.home {
@@ -145,7 +148,8 @@ fn check_missing(outage: Outage<'_>, drive: &Drive, found: &mut Findings) {
             Code::DriveFailed,
             "if the drive still works, reconnect the drive and restart its agent".to_owned(),
         ),
-        (DriveState::Failed, _) => (Code::DriveFailed, "replace the drive".to_owned()),
+        (DriveState::Failed, _) if is_replaced => (Code::DriveFailed, "a new drive has its place".to_owned()),
+        (DriveState::Failed, _) => (Code::DriveFailed, "replace the drive, unless you have".to_owned()),
         // The node's check covers its drives.
         _ if is_home_down => return,
         (DriveState::Online, DriveHome::External { address, .. }) => (

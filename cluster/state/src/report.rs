@@ -256,6 +256,9 @@ pub struct DriveObservations {
     /// The bytes written to each local drive per day.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub written_per_day: BTreeMap<DriveId, u64>,
+    /// The failed drives at whose paths other drives are in service.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub replaced: BTreeSet<DriveId>,
     /// The path of each local drive in service.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub devices: BTreeMap<DriveId, String>,

@@ -157,6 +157,15 @@ fn a_failed_drive_can_be_added_again_and_replaced_while_its_agent_runs() {
     fs::File::create(path).unwrap().set_len(128 << 20).unwrap();
     assert_eq!(agents.weft_json(&add).unwrap()["name"], "n3-drive1-2");
     agents.wait_for_drives(3).unwrap();
+    let knows_successor = |agents: &Agents| {
+        let health = agents.weft(&["health"]).unwrap().stdout;
+        String::from_utf8_lossy(&health)
+            .to_lowercase()
+            .contains("a new drive has its place")
+    };
+    agents
+        .wait_until("health asks for no other drive", knows_successor)
+        .unwrap();
 }
 
 /// A killed agent holds the lock until the drive completes its last operation, which may take long.

@@ -167,6 +167,10 @@ impl LocalDrives {
         let is_hung = |local: &LocalDrive| local.hang_watch.borrow().as_ref().is_some_and(HangWatch::is_hung);
         let hung = active.iter().filter(|(_, local)| is_hung(local));
         report.drives.hung = hung.map(|(id, _)| *id).collect();
+        let failed = self.failed.borrow();
+        let has_successor = |old: &FailedDrive| active.values().any(|local| local.path == old.path);
+        let replaced = failed.iter().filter(|(_, old)| has_successor(old));
+        report.drives.replaced = replaced.map(|(id, _)| *id).collect();
         report.drives.written_per_day = self.daily_writes.current();
         report.drives.devices = active
             .iter()
