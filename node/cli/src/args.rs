@@ -122,9 +122,9 @@ pub(crate) enum Command {
     /// Create a secure cluster from one running agent and the drives in its configuration. The command stores the first
     /// administrator's credential under ~/.config/weft/credentials.
     Init {
-        /// Control address of the agent.
-        #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7420", value_parser = parse_address)]
-        agent: String,
+        /// Control address of the agent. Default: the first address of --cluster.
+        #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
+        agent: Option<String>,
         /// Cluster name: up to 64 letters, digits, `-`, `_` and `.`.
         #[arg(long)]
         name: String,

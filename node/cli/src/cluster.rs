@@ -76,10 +76,8 @@ impl Session {
             joined.push(member);
         }
         agents.into_iter().for_each(bootstrap::forget);
-        let is_open = client
-            .map_without_volumes()
-            .await
-            .map_or(is_open, |map| map.security.is_open());
+        let map = client.map_without_volumes().await.ok();
+        let is_open = map.as_ref().map_or(is_open, |map| map.security.is_open());
         if credential.is_some() {
             super::credential::remember_addresses(&CredentialStore::open(None)?, &client).await;
         }
@@ -90,15 +88,15 @@ impl Session {
                 joined,
             },
             |created| {
-                let (cluster, node) = (&created.membership.cluster, created.membership.node);
+                let cluster = &created.membership.cluster;
+                let node = name_of(map.as_ref(), created.membership.node);
                 let text = match created.membership.already_member {
                     true => format!("cluster {cluster} exists; this agent is its node {node}\n"),
                     false => format!("cluster {cluster} created; its first node is {node}\n"),
                 };
-                let joined = others
-                    .iter()
-                    .zip(&created.joined)
-                    .map(|(other, joined)| format!("{other} is its node {}\n", joined.node));
+                let joined = others.iter().zip(&created.joined).map(|(other, joined)| {
+                    format!("{other} is its node {}\n", name_of(map.as_ref(), joined.node))
+                });
                 text + &joined.collect::<String>()
                     + &super::credential::stored_text(created.credential.as_deref())
             },
@@ -133,23 +131,31 @@ impl Session {
             None => secrets.client.join(agent, force).await?,
         };
         bootstrap::forget(agent);
+        // A join token does not allow reading the map.
+        let map = match token {
+            Some(_) => None,
+            None => self.client.map_without_volumes().await.ok(),
+        };
         self.output.one(&joined, |joined| {
-            let (cluster, node) = (&joined.cluster, joined.node);
+            let cluster = &joined.cluster;
+            let node = name_of(map.as_ref(), joined.node);
             if joined.already_member {
                 format!("already in cluster {cluster} as node {node}\n")
             } else {
                 format!("joined cluster {cluster} as node {node}\n")
             }
         });
-        // A join token does not allow reading the map.
-        if !joined.already_member
-            && token_file.is_none()
-            && let Ok(map) = self.client.map_without_volumes().await
-        {
+        if let Some(map) = map.filter(|_| !joined.already_member) {
             warn_of_former_drives(&map, joined.node);
         }
         Ok(())
     }
+}
+
+/// Returns the name by which other commands know `node`. Without a map only its ID is known.
+fn name_of(map: Option<&ClusterMap>, node: NodeId) -> String {
+    let known = map.and_then(|map| map.nodes.get(&node));
+    known.map_or_else(|| format!("with the ID {node}"), |known| known.name.clone())
 }
 
 /// Waits while `agent` refuses connections, for [`START_TIMEOUT`] at most. The request that follows reports any failure.

@@ -104,6 +104,8 @@ type Result<T, E = Failure> = std::result::Result<T, E>;
 /// The state of one invocation: the cluster to call and the output format.
 struct Session {
     client: Client,
+    /// The first address of `--cluster`.
+    first_address: String,
     credentials: CredentialStore,
     credential_file: Option<std::path::PathBuf>,
     bootstrap_secret_files: Vec<std::path::PathBuf>,
@@ -119,6 +121,7 @@ impl Session {
         }
         Ok(Self {
             client,
+            first_address: cli.cluster[0].clone(),
             credentials,
             credential_file: cli.credential.clone(),
             bootstrap_secret_files: cli.bootstrap_secret_file.clone(),
@@ -147,7 +150,8 @@ impl Session {
                     secure: (secure || open).then_some(secure),
                     administrator: &administrator,
                 };
-                self.init(&agent, spec, &join).await
+                self.init(agent.as_ref().unwrap_or(&self.first_address), spec, &join)
+                    .await
             }
             Command::Join {
                 agent,
