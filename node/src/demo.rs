@@ -407,10 +407,14 @@ impl Demo<'_> {
             (of(&after) - of(&before)).max(0.0) as u64
         };
         let total = (after.sum(host::DRIVE_BYTES) - before.sum(host::DRIVE_BYTES)).max(0.0) as u64;
-        self.report.move_bytes_copied = delta("copy");
+        // Compaction copies blocks too, whoever owns the volume.
+        let compacted_blocks =
+            (after.sum(host::COMPACTED_BLOCKS) - before.sum(host::COMPACTED_BLOCKS)).max(0.0);
+        self.report.move_bytes_compacted = delta("copy").min(compacted_blocks as u64 * 4096);
+        self.report.move_bytes_copied = delta("copy") - self.report.move_bytes_compacted;
         self.report.move_bytes_host = delta("user");
         self.report.move_bytes_drive = total;
-        self.report.move_bytes_metadata = total - self.report.move_bytes_copied - self.report.move_bytes_host;
+        self.report.move_bytes_metadata = total - delta("copy") - self.report.move_bytes_host;
         Ok(())
     }
 

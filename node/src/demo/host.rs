@@ -16,6 +16,7 @@ use super::COMMAND_TIMEOUT;
 use crate::local_cluster::Agents;
 
 /// Bytes that engines sent to drives, by kind.
+pub(super) const COMPACTED_BLOCKS: &str = "weft_volume_compacted_blocks_total";
 pub(super) const DRIVE_BYTES: &str = "weft_volume_drive_bytes_total";
 /// Bytes that hosts wrote.
 pub(super) const USER_BYTES: &str = "weft_volume_user_bytes_total";

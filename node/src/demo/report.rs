@@ -33,11 +33,13 @@ pub(crate) struct Report {
     pub(crate) move_pause_ms: f64,
     /// Payload written because of the move.
     pub(crate) move_bytes_copied: u64,
+    /// Payload that compaction relocated during the move.
+    pub(crate) move_bytes_compacted: u64,
     /// Payload that the host wrote during the move.
     pub(crate) move_bytes_host: u64,
     /// Parity, headers, page map and roots written during the move.
     pub(crate) move_bytes_metadata: u64,
-    /// Everything the volume's engines wrote to drives during the move: the sum of the three above.
+    /// Everything the volume's engines wrote to drives during the move: the sum of the four above.
     pub(crate) move_bytes_drive: u64,
     pub(crate) bytes_per_user_byte: f64,
     /// Data shards of a stripe → stripes.
@@ -131,11 +133,12 @@ impl Report {
         line(
             "move: bytes copied",
             format!(
-                "{} (drives {} = host {} + metadata {} + copied)",
+                "{} (drives {} = host {} + metadata {} + compaction {} + copied)",
                 self.move_bytes_copied,
                 mib(self.move_bytes_drive),
                 mib(self.move_bytes_host),
-                mib(self.move_bytes_metadata)
+                mib(self.move_bytes_metadata),
+                mib(self.move_bytes_compacted)
             ),
         );
         line(
