@@ -330,6 +330,45 @@ subtest 'a server with a secret reads that secret from its own file' => sub {
     is(read_at(active('vm-701-disk-0'), 0, 5), 'stays', 'contents');
 };
 
+subtest 'a container grows again after a rollback' => sub {
+    my $name = $plugin->alloc_image(@in, 930, 'raw', undef, 8 * 1024);
+    $plugin->volume_snapshot(@of, $name, 'small');
+    $plugin->volume_resize(@of, $name, 16 * $MIB, 0);
+    $plugin->volume_snapshot_rollback(@of, $name, 'small');
+    configure('here', 930, "scsi0: fast:$name,size=8M\n");
+    is(scalar $plugin->volume_size_info(@of, $name), 16 * $MIB, 'a virtual machine sees the whole disk');
+    File::Path::make_path('/etc/pve/nodes/here/lxc');
+    TestCluster::spew('/etc/pve/nodes/here/lxc/930.conf', "rootfs: fast:$name,size=8M\n[small]\nrootfs: fast:$name,size=1M\n");
+    is(scalar $plugin->volume_size_info(@of, $name), 8 * $MIB, 'a container has its configured size');
+    is($plugin->volume_resize(@of, $name, 16 * $MIB, 0), 16 * $MIB, 'the former size');
+    local $SIG{__WARN__} = sub ($warning) { like($warning, qr/keeps them/, 'with a warning') };
+    is($plugin->volume_resize(@of, $name, 12 * $MIB, 0), 16 * $MIB, 'a size in between');
+};
+
+subtest 'a disk that a hook has activated in its own mount namespace can be resized' => sub {
+    my $name = $plugin->alloc_image(@in, 940, 'raw', undef, 1024);
+    my $hook = 'PVE::Storage::Custom::WeftPlugin->activate_volume("fast", {@ARGV}, "vm-940-disk-0")';
+    my @perl = ('perl', (map { '-I' . (/(.+)/)[0] } grep { !ref } @INC), qw(-MPVE::Storage -MPVE::Storage::Custom::WeftPlugin -e));
+    my @settings = map { $_ => ($scfg->{$_} =~ /(.+)/)[0] } grep { /\Aweft-/ } keys %{$scfg};
+    is(system(qw(unshare --mount --propagation slave), @perl, $hook, @settings), 0, 'activation');
+    is($plugin->volume_resize(@of, $name, 2 * $MIB, 0), 2 * $MIB, 'resize');
+    is(length read_at(scalar $plugin->path($scfg, $name, 'fast'), $MIB, 512), 512, 'the new part');
+};
+
+subtest 'an activation waits for a cluster that starts later than Proxmox' => sub {
+    my $name = $plugin->alloc_image(@in, 950, 'raw', undef, 1024);
+    kill 'STOP', TestCluster::agent();
+    my $waker = fork // die "fork: $!\n";
+    if (!$waker) {
+        # Longer than one command waits.
+        sleep 40;
+        kill 'CONT', TestCluster::agent();
+        POSIX::_exit(0);
+    }
+    is(read_at(active($name), 0, 2), "\0\0", 'contents');
+    waitpid $waker, 0;
+};
+
 subtest 'the status ends and says why if Weft does not reply' => sub {
     my %closed = (%{$scfg}, 'weft-cluster' => '127.0.0.1:1');
     fails_with(qr/storage fast: .*127.0.0.1:1/, sub { $plugin->status('fast', \%closed) }, 'no agent');

@@ -42,6 +42,8 @@ pub enum Reason {
     WouldShrink { size_bytes: u64, current_bytes: u64 },
     /// The change lowers the protection or the retention of volumes, and needs consent.
     LessProtection,
+    /// The `volume` is not served at present, because it lacks drives, an owner or a key.
+    NotServed { volume: String },
     /// The `node` is down.
     NodeDown { node: String },
     /// The cluster is shut down.

@@ -78,6 +78,9 @@ impl Client {
                     return Ok(());
                 }
                 return Err(Error::refused(format!("volume {} is not served", volume.name))
+                    .because(weft_message::Reason::NotServed {
+                        volume: volume.name.clone(),
+                    })
                     .with_hint(message!("`weft health` says why")));
             }
             tokio::time::sleep(poll_interval(started.elapsed())).await;

@@ -275,6 +275,9 @@ impl LocalDrive {
         let label = found.label.clone();
         *self.label.borrow_mut() = Ok(found);
         self.foreign.set(None);
+        // udev examines a device when a writer closes it, and then shows other programs that the drive is in use.
+        let path = self.drive.path().to_owned();
+        tokio::task::spawn_blocking(move || drop(std::fs::File::options().write(true).open(path)));
         Ok(label)
     }
 

@@ -19,13 +19,13 @@ my $API_MAX = 15;
 my $STATUS_SECONDS = 8;
 my $CHANGE_SECONDS = 55;
 
-# Outlasts a failover, and the connection of a disk's paths.
+# Outlasts a failover, and the start of Weft after a power failure. Proxmox does not try again to start a guest at boot.
 my $ACTIVATION_SECONDS = 120;
 
 my $STREAM = 'raw+size';
 
-sub _disks ($storeid, $scfg, $seconds = $CHANGE_SECONDS) {
-    return PVE::Storage::Custom::Weft::Disks->new($storeid, $scfg, $seconds);
+sub _disks ($storeid, $scfg, $seconds = $CHANGE_SECONDS, %patience) {
+    return PVE::Storage::Custom::Weft::Disks->new($storeid, $scfg, $seconds, %patience);
 }
 
 sub _parse ($name) {
@@ -212,8 +212,10 @@ sub rename_volume ($class, $scfg, $storeid, $volname, $vmid, $new_name = undef, 
 }
 
 sub volume_size_info ($class, $scfg, $storeid, $volname, $seconds = undef, @) {
-    my $disk = _disks($storeid, $scfg, $seconds || $CHANGE_SECONDS)->show($volname);
-    return wantarray ? ($disk->{size}, 'raw', $disk->{used}, undef) : $disk->{size};
+    my $disks = _disks($storeid, $scfg, $seconds || $CHANGE_SECONDS);
+    my $disk  = $disks->show($volname);
+    my $size  = $disks->usable_size($volname, $disk->{size});
+    return wantarray ? ($size, 'raw', $disk->{used}, undef) : $size;
 }
 
 sub volume_resize ($class, $scfg, $storeid, $volname, $bytes, $is_running = undef, $snapshot = undef, @) {
@@ -234,7 +236,8 @@ sub volume_has_feature ($class, $scfg, $feature, $storeid, $volname, $snapshot =
 # Devices
 
 sub activate_volume ($class, $storeid, $scfg, $volname, $snapshot = undef, @) {
-    _disks($storeid, { 'weft-attach' => 'kernel', %{$scfg} }, $ACTIVATION_SECONDS)->activate($volname, $snapshot);
+    my $disks = _disks($storeid, { 'weft-attach' => 'kernel', %{$scfg} }, $ACTIVATION_SECONDS, waits_for_cluster => 1);
+    $disks->activate($volname, $snapshot);
     return 1;
 }
 

@@ -16,13 +16,22 @@ my $PROGRAM = '/usr/bin/weft';
 
 my $NOT_FOUND   = 3;
 my $REFUSED     = 4;
+my $UNREACHABLE = 5;
 my $CHUNK_BYTES = 1 << 20;
+
+# A scope stops in the reverse order: after this server's guests, and before its agent and its network.
+my @SCOPE = (
+    qw(systemd-run --quiet --scope --collect),
+    '--property=Before=pve-guests.service pve-ha-lrm.service',
+    '--property=After=weft.service network.target', q{--},
+);
 
 sub now () {
     return clock_gettime(CLOCK_MONOTONIC);
 }
 
-# `seconds` is undefined for no deadline, and `credential` for an open cluster.
+# `seconds` is undefined for no deadline, and `credential` for an open cluster. With `waits_for_cluster`, a command is repeated
+# until the deadline while Weft is starting.
 sub new ($class, %options) {
     my $deadline = defined $options{seconds} ? now() + $options{seconds} : undef;
     return bless { %options, deadline => $deadline }, $class;
@@ -30,24 +39,24 @@ sub new ($class, %options) {
 
 # Returns what `weft --json @arguments` has printed, or dies with the command's message.
 sub run ($self, @arguments) {
-    return $self->_result($self->_wait($self->_start({}, '--json', @arguments)));
+    return $self->_result($self->_complete({}, @arguments));
 }
 
 # Like `run`, but returns undef if the named object does not exist.
 sub run_unless_missing ($self, @arguments) {
-    my $ended = $self->_wait($self->_start({}, '--json', @arguments));
+    my $ended = $self->_complete({}, @arguments);
     return $ended->{status} >> 8 == $NOT_FOUND ? undef : $self->_result($ended);
 }
 
 # Like `run`, but returns undef if Weft refuses the request.
 sub run_unless_refused ($self, @arguments) {
-    my $ended = $self->_wait($self->_start({}, '--json', @arguments));
+    my $ended = $self->_complete({}, @arguments);
     return $ended->{status} >> 8 == $REFUSED ? undef : $self->_result($ended);
 }
 
 # Like `run`, but returns undef if the error has one of the `@$codes`.
 sub run_unless_error ($self, $codes, @arguments) {
-    my $ended = $self->_wait($self->_start({}, '--json', @arguments));
+    my $ended = $self->_complete({}, @arguments);
     my $code  = $ended->{status} >> 8 == $REFUSED ? decode_json($ended->{output})->{code} : q{};
     return (grep { $_ eq $code } @{$codes}) ? undef : $self->_result($ended);
 }
@@ -55,8 +64,8 @@ sub run_unless_error ($self, $codes, @arguments) {
 # Like `run`, for a command that leaves a process behind. In a scope of its own, that process outlives the caller's service.
 # After a refusal the command is repeated with the option that `$remedy` returns.
 sub run_in_scope ($self, $remedy, @arguments) {
-    my @scope = -d '/run/systemd/system' ? qw(systemd-run --quiet --scope --collect --) : ();
-    my $run   = sub (@more) { $self->_wait($self->_start({ wrapper => \@scope }, '--json', @arguments, @more)) };
+    my @scope = -d '/run/systemd/system' ? @SCOPE : ();
+    my $run   = sub (@more) { $self->_complete({ wrapper => \@scope }, @arguments, @more) };
     my $ended = $run->();
     return $self->_result($ended->{status} >> 8 == $REFUSED ? $run->($remedy->()) : $ended);
 }
@@ -72,8 +81,31 @@ sub run_from ($self, $input, @arguments) {
     return $self->_result($self->_wait($self->_start({ input => $input }, '--json', @arguments)));
 }
 
+# Whether a command has failed only because Weft has no leader yet, or does not serve the volume yet.
+sub _is_early ($ended) {
+    my $status = $ended->{status} >> 8;
+    return $status == $UNREACHABLE || $status == $REFUSED && decode_json($ended->{output})->{code} eq 'not_served';
+}
+
+sub _complete ($self, $options, @arguments) {
+    my $attempt = sub { $self->_wait($self->_start($options, '--json', @arguments)) };
+    my $ended   = $attempt->();
+    while ($self->{waits_for_cluster} && _is_early($ended)) {
+        $self->{last_error} = $ended->{errors};
+        Time::HiRes::sleep(1);
+        $ended = $attempt->();
+    }
+    return $ended;
+}
+
+# A container's hooks run in a private mount namespace, and a FUSE file that is mounted there would be lost to all other callers.
+sub _in_first_namespace () {
+    my $first = readlink '/proc/1/ns/mnt';
+    return !defined $first || $first eq readlink '/proc/self/ns/mnt' ? () : qw(nsenter --mount=/proc/1/ns/mnt --);
+}
+
 sub _start ($self, $options, @arguments) {
-    my @command = (@{ $options->{wrapper} // [] }, $PROGRAM, "--cluster=$self->{cluster}");
+    my @command = (_in_first_namespace(), @{ $options->{wrapper} // [] }, $PROGRAM, "--cluster=$self->{cluster}");
     push @command, "--credential=$self->{credential}" if defined $self->{credential};
     pipe my $output, my $output_writer or die "cannot create a pipe: $!\n";
     pipe my $errors, my $errors_writer or die "cannot create a pipe: $!\n";
@@ -101,6 +133,7 @@ sub _wait ($self, $process) {
     while ($open->count) {
         my $seconds = defined $self->{deadline} ? max(0, $self->{deadline} - now()) : undef;
         if (defined $seconds && $seconds == 0) {
+            die "Weft was not ready within $self->{seconds} s: " . ($self->{last_error} =~ s/\s+\z//r) . "\n" if $self->{last_error};
             die "Weft at $self->{cluster} has not replied within $self->{seconds} s; "
                 . "run `weft --cluster $self->{cluster} health`\n";
         }

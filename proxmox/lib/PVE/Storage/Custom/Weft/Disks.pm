@@ -48,7 +48,7 @@ sub parse ($name) {
     die "'$name' is no name of a Weft disk, which has the form vm-ID-NAME, with letters, digits, - and _\n";
 }
 
-sub new ($class, $storeid, $scfg, $seconds) {
+sub new ($class, $storeid, $scfg, $seconds, %patience) {
     $storeid = checked('storage ID', $storeid, '[\w.-]+');
     my %settings;
     for my $key (grep { defined $scfg->{$_} } keys %PATTERNS) {
@@ -65,6 +65,7 @@ sub new ($class, $storeid, $scfg, $seconds) {
         cluster    => $settings{'weft-cluster'},
         credential => $settings{'weft-credential'} // (-e $usual ? $usual : undef),
         seconds    => $seconds,
+        %patience,
     );
     my %own = (storeid => $storeid, weft => $weft, encrypt => $scfg->{'weft-encrypt'});
     return bless { pool => 'default', %settings, %own }, $class;
@@ -207,9 +208,21 @@ sub clone ($self, $template, $name) {
     return;
 }
 
+# A rollback leaves a disk its `$real` size, and gives a container the smaller file system and configuration of its snapshot. That
+# smaller size is reported, or Proxmox would refuse to grow the file system again.
+sub usable_size ($self, $name, $real) {
+    my $configured = PVE::Storage::Custom::Weft::Usage::size_in_container((parse($name))[1], "$self->{storeid}:$name");
+    return $configured && whole_mebibytes($configured) < $real ? whole_mebibytes($configured) : $real;
+}
+
 # Returns the new size. A guest that runs on this server can use that size at once.
 sub grow ($self, $name, $bytes) {
     my $size = whole_mebibytes($bytes);
+    my $real = $self->show($name)->{size};
+    if ($size < $real && $size > $self->usable_size($name, $real)) {
+        warn "disk $name has had $real bytes since before its rollback, and keeps them\n";
+        $size = $real;
+    }
     $self->{weft}->run(qw(volume resize), $self->_volume($name), "--size=$size");
     $self->activate($name) if -e $self->path($name);
     return $size;

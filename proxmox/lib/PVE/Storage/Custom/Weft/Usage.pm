@@ -33,6 +33,14 @@ sub is_disk_of_other_server ($volid) {
     return any { _current($_) =~ /^(?!unused)\w+:[ ](?:\S*[,=])?\Q$volid\E(?:,|$)/m } @configurations;
 }
 
+# Returns the size that the configuration of container `$vmid` states for a disk, or nothing for the disk of a virtual machine.
+sub size_in_container ($vmid, $volid) {
+    my $text = join q{}, map { _current($_) } glob "$NODES/*/lxc/$vmid.conf";
+    my ($line) = $text =~ /^(?:rootfs|mp\d+):[ ]((?:\S*[,=])?\Q$volid\E,.*)$/m or return;
+    my ($number, $unit) = $line =~ /(?:^|,)size=(\d+(?:[.]\d+)?)([KMGT]?)(?:,|$)/a or return;
+    return $number * 1024**($unit ? 1 + index('KMGT', $unit) : 0);
+}
+
 # Whether Proxmox is creating, restoring or cloning a guest, or moving a container's disk.
 sub is_being_filled ($vmid) {
     return any { _current($_) =~ /^lock:[ ](?:create|clone|disk)$/m } glob "$NODES/*/{qemu-server,lxc}/$vmid.conf";
