@@ -37,7 +37,7 @@
  *   allowed_hosts: string[], connected_hosts: {host: string, nodes: string[]}[], snapshots: number,
  *   clone_of: string | null, guarantee?: boolean, room: string | null, encrypted: boolean, compression: string, io: Io | null, qos: Limits, labels: Record<string, string>,
  *   fast_pool: string | null, moving_from: string | null, may_fail: {intact: Strength, served: Strength} | null,
- *   protection: Protection | null}} Volume
+ *   protection: Protection | null, allows: string[], replication: string | null, pinned_to: string | null}} Volume
  * @typedef {{name: string, created_at: number, exclusive_bytes: number | null, clones: string[], holds: string[],
  *   allowed_hosts: string[], internal: boolean}} Snapshot
  * @typedef {{volume: string, every_seconds: number, keep: number, last_at: number | null, selector: string | null}} SnapshotSchedule
@@ -53,7 +53,7 @@
  *   status: {last_at: number | null, verified_at: number | null} | null}} BackupSchedule
  * @typedef {{volume: string, name: string, state: string, created_at: number | null, size_bytes: number | null,
  *   added_bytes: number | null, origin: string | null, scheduled: boolean}} Backup
- * @typedef {{name: string, volumes: string[], role: string, state: string, peer: string | null, every_seconds: number,
+ * @typedef {{name: string, volumes: string[], joining: string[], selector: string | null, role: string, state: string, peer: string | null, every_seconds: number,
  *   max_bytes_per_second: number, paused: boolean, recovery_point: {name: string, taken_at: number} | null, lag_seconds: number | null,
  *   behind: boolean, bytes_per_second: number, left_bytes: number | null, problem: string | null,
  *   damage: string | null}} Replication
@@ -125,7 +125,7 @@ async function send(method, target, body, token = session()?.token) {
   if (body) headers.set("Content-Type", "application/json");
   const request = { method, headers, body: body && JSON.stringify(body), signal: AbortSignal.timeout(60_000) };
   const response = await fetch(`/api/v1${target}`, request).catch(() => {
-    throw new ApiError("This agent does not reply. The console of any other node shows the same cluster.", 0);
+    throw new ApiError("This agent does not reply.", 0);
   });
   const result = await response.json().catch(() => null);
   const warnings = response.headers.get("Weft-Warning");
@@ -158,5 +158,12 @@ export async function signIn(secret) {
 export async function signOut() {
   // The session may have ended already.
   await call("DELETE", path`/sessions/${session()?.id ?? ""}`).catch(() => {});
+  forgetSession();
+}
+
+/** Returns whether there was a session. */
+export function forgetSession() {
+  const had = session() !== null;
   sessionStorage.removeItem(SESSION);
+  return had;
 }

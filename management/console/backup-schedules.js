@@ -88,8 +88,9 @@ function stateCell({ state, problem }) {
 /**
  * The schedules of one volume, of one pool and its volumes, or without a noun all.
  * @param {Caller} caller @param {"volume" | "pool"} [noun] @param {string} [name]
+ * @param {string[]} [allows] what the kind of a volume allows
  */
-export async function backupSchedulesOf(caller, noun, name = "") {
+export async function backupSchedulesOf(caller, noun, name = "", allows = ["schedule"]) {
   /** @type {[Schedule[], string[]]} */
   const [all, known] = await Promise.all([list("/backup-schedules"), repositories()]);
   const schedules = all.filter((schedule) => !noun || schedule[noun] === name);
@@ -116,8 +117,8 @@ export async function backupSchedulesOf(caller, noun, name = "") {
   ];
   return () => section("Backup schedules", [
     mayChange && noun === "volume" && known.length > 0 && h("a", { href: href("backups", "", { volume: name }) }, "Show backups"),
-    mayChange && noun === "volume" && known.length > 0 && button("Back up now", () => backUp(known, name)),
-    mayChange && noun && button("Schedule backups", () => set(noun, name, known)),
+    mayChange && allows.includes("export") && known.length > 0 && button("Back up now", () => backUp(known, name)),
+    mayChange && noun && allows.includes("schedule") && button("Schedule backups", () => set(noun, name, known)),
     mayChange && !noun && button("Back up by labels", () => set("selector", "", known)),
   ], ...listing(schedules, {
     noun: "backup schedules",

@@ -43,10 +43,13 @@ export function form(body, action, submit, other) {
     event.preventDefault();
     [confirm.disabled, problem.hidden] = [true, true];
     const data = new FormData(element);
-    await submit((name) => String(data.get(name) ?? "").trim()).catch((/** @type {Error} */ error) => {
-      problem.replaceChildren(h("span", {}, ...explain(error.message, error instanceof ApiError ? error.advice : [])));
+    try {
+      await submit((name) => String(data.get(name) ?? "").trim());
+    } catch (error) {
+      const message = error instanceof Error ? error.message : String(error);
+      problem.replaceChildren(h("span", {}, ...explain(message, error instanceof ApiError ? error.advice : [])));
       problem.hidden = false;
-    });
+    }
     confirm.disabled = false;
     announceChange();
   };

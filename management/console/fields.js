@@ -9,6 +9,8 @@ export const NAME_HELP = "Letters, digits, “-”, “_” and “.”.";
 /** @type {[string, string][]} */
 export const CODECS = [["off", "Off"], ["lz4", "LZ4"], ["zstd", "Zstandard"]];
 
+export const CLASSES = ["scm", "tlc", "qlc", "hdd", "zoned"];
+
 /** @param {import("./api.js").Status} status */
 export function poolField(status) {
   /** @type {[string, string][]} */

@@ -54,7 +54,7 @@ const INTERVAL_UNITS = [["d", 86_400], ["h", 3600], ["m", 60], ["s", 1]];
 
 /** Formats a setting without rounding, as `parseInterval` reads it. @param {number} seconds @returns {string} */
 export function interval(seconds) {
-  const [unit, size] = INTERVAL_UNITS.find(([, size]) => seconds % size === 0) ?? ["s", 1];
+  const [unit, size] = INTERVAL_UNITS.find(([, size]) => seconds > 0 && seconds % size === 0) ?? ["s", 1];
   return `${seconds / size}${unit}`;
 }
 
@@ -70,6 +70,11 @@ export function parseInterval(text) {
 export function parseCount(text) {
   if (!/^(\d+|\d{1,3}(,\d{3})+)$/.test(text)) throw new Error(`“${text}” is not a whole number.`);
   return Number(text.replaceAll(",", ""));
+}
+
+/** @param {string} text @returns {string[]} */
+export function parseList(text) {
+  return text.split(/[\s,]+/).filter(Boolean);
 }
 
 /** Reads a limit, of which an empty one is 0. @param {(text: string) => number} parse @returns {(text: string) => number} */

@@ -2,12 +2,12 @@
 
 import { href } from "./address.js";
 import { call, list, path } from "./api.js";
-import { ask, askWithConsent } from "./dialogs.js";
-import { badge, bar, button, card, facts, h, heading, muted, paragraph } from "./dom.js";
+import { badge, bar, button, card, facts, h, heading, muted, section } from "./dom.js";
 import { eventsOf } from "./events.js";
 import { bytes, compareNames, plural, time } from "./format.js";
 import { link, volumesLink } from "./links.js";
 import { mayAdminister } from "./roles.js";
+import { addNode, driveButtons, nodeButtons } from "./servers.js";
 
 /** @typedef {import("./api.js").Server} Server @typedef {import("./api.js").Drive} Drive */
 
@@ -52,8 +52,8 @@ function nodeTile(node, drives, isLeader) {
   return h("div", { class: `node ${nodeTone(node)}`, "data-key": node.name }, h("a", { href: href("nodes", node.name) }, title), ...drives.map(driveTile));
 }
 
-/** @param {string} leader @param {Server[]} nodes @param {Drive[]} drives */
-export function hardware(leader, nodes, drives) {
+/** @param {import("./api.js").Caller} caller @param {string} leader @param {Server[]} nodes @param {Drive[]} drives */
+export function hardware(caller, leader, nodes, drives) {
   /** @param {string} title @param {HTMLElement[]} tiles */
   const group = (title, tiles) => tiles.length > 0 && h("div", { "data-key": title }, h("h3", {}, title), h("div", { class: "nodes" }, ...tiles));
   nodes.sort((a, b) => compareNames(a.name, b.name));
@@ -62,18 +62,7 @@ export function hardware(leader, nodes, drives) {
       nodeTile(node, drives.filter((drive) => drive.node === node.name), node.name === leader))));
   const targets = [...new Set(drives.flatMap((drive) => drive.external?.domain ?? []))].map((domain) =>
     h("div", { class: "node", "data-key": domain }, h("strong", {}, domain), ...drives.filter((drive) => drive.external?.domain === domain).map(driveTile)));
-  return card("Racks, nodes and drives", ...racks, group("External targets", targets));
-}
-
-/** Offers to drain a node or a drive, or to take it back. @param {"node" | "drive"} noun @param {string} name @param {boolean} isLeaving */
-function drainButton(noun, name, isLeaving) {
-  const target = path`/${`${noun}s`}/${name}`;
-  if (isLeaving) {
-    const note = "It gets new data again. Data that has moved stays where it is.";
-    return button("Use it again", () => ask(`Use ${noun} ${name} again`, [paragraph(note)], "Use it again", () => call("POST", `${target}/in`)));
-  }
-  const note = "A drain moves all its data elsewhere, so that it can be removed. A drain that lowers a volume's protection needs your consent.";
-  return button("Drain", () => askWithConsent(`Drain ${noun} ${name}`, [paragraph(note)], "Drain", (_, consent) => call("POST", `${target}/drain`, consent)));
+  return section("Racks, nodes and drives", [mayAdminister(caller) && button("Add node", addNode)], ...racks, group("External targets", targets));
 }
 
 /** @type {import("./main.js").Page} */
@@ -82,7 +71,7 @@ export async function nodePage({ caller, name }) {
   const [node, drives, events] = await Promise.all([call("GET", path`/nodes/${name}`), list("/drives"), eventsOf(caller, "node", name)]);
   const own = drives.filter((drive) => drive.node === node.name);
   return () => [
-    heading([`Node ${node.name} `, nodeBadge(node)], mayAdminister(caller) && drainButton("node", node.name, node.out || node.draining)),
+    heading([`Node ${node.name} `, nodeBadge(node)], ...(mayAdminister(caller) ? nodeButtons(node) : [])),
     h("div", { class: "columns" },
       card("Node", facts([
         ["State", [node.state, nodeCondition(node)].filter(Boolean).join(", ")],
@@ -101,10 +90,9 @@ export async function nodePage({ caller, name }) {
 export async function drivePage({ caller, name }) {
   /** @type {[Drive, () => HTMLElement | null]} */
   const [drive, events] = await Promise.all([call("GET", path`/drives/${name}`), eventsOf(caller, "drive", name)]);
-  const isLeaving = drive.flags.some((flag) => ["out", "draining", "drained"].includes(flag));
   return () => [
     heading([`Drive ${drive.name} `, badge(driveTone(drive) || "ok", driveStates(drive).join(", ") || drive.state)],
-      mayAdminister(caller) && drainButton("drive", drive.name, isLeaving)),
+      ...(mayAdminister(caller) ? driveButtons(drive) : [])),
     card("Drive", facts([
       ["Node", drive.node && link("node", drive.node)],
       ["Device", drive.device],

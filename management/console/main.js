@@ -1,10 +1,13 @@
 // Chooses the page from the address, keeps it up to date, and signs in.
 
 import { address, href } from "./address.js";
-import { ApiError, call, signIn, signOut } from "./api.js";
+import { ApiError, call, forgetSession, signIn, signOut } from "./api.js";
 import { backupSchedulesOf } from "./backup-schedules.js";
 import { backupsPage } from "./backups.js";
 import { record } from "./chart.js";
+import { clusterPage } from "./cluster.js";
+import { noteReply, unknownHealth } from "./contact.js";
+import { credentialsPage } from "./credentials.js";
 import { field, form, input } from "./dialogs.js";
 import { badge, button, card, h, heading, muted, paragraph, present, prose, update } from "./dom.js";
 import { eventsPage } from "./events.js";
@@ -30,6 +33,9 @@ import { volumesPage } from "./volumes.js";
 
 const INTERVAL_MS = 2000;
 
+/** Health counts as unknown once a request for the status has taken this long. */
+const SILENCE_MS = 4000;
+
 /** @type {Page} */
 async function schedulesPage({ caller }) {
   const [snapshots, selectors, backups] = await Promise.all([snapshotSchedules(caller), selectorSchedules(caller), backupSchedulesOf(caller)]);
@@ -47,6 +53,8 @@ const SECTIONS = new Map([
   ["trash", { title: "Trash", all: trashPage }],
   ["events", { title: "Events", all: eventsPage, isFor: maySeeAllPools }],
   ["notifications", { title: "Notifications", all: notificationsPage, isFor: maySeeAllPools }],
+  ["credentials", { title: "Credentials", all: credentialsPage, isFor: mayAdminister }],
+  ["cluster", { title: "Cluster", all: clusterPage, isFor: mayAdminister }],
   ["nodes", { one: nodePage }],
   ["drives", { one: drivePage }],
 ]);
@@ -61,14 +69,16 @@ let timer = 0;
 let place;
 /** @type {View} */
 let view = () => [];
-/** What the agents know while there is no leader. @type {import("./api.js").Health | undefined} */
-let leaderless;
+/** The load of the page that is in progress. @type {Promise<View> | undefined} */
+let loading;
+/** The verdict that stands above the last state of the page while there is no status. @type {(() => HTMLElement) | undefined} */
+let standIn;
 /** The warnings of the user's changes, until the user dismisses them. @type {string[]} */
 let warnings = [];
 
 function draw() {
-  const content = present(view()).filter((element) => !leaderless || element.dataset.key !== "verdict");
-  update(part("page"), leaderless ? [verdict(leaderless), ...content] : content);
+  const content = present(view()).filter((element) => !standIn || element.dataset.key !== "verdict");
+  update(part("page"), standIn ? [standIn(), ...content] : content);
 }
 
 /** @param {Caller} caller @param {Status} status @returns {Promise<View>} */
@@ -85,14 +95,22 @@ async function load(caller, status) {
   }
 }
 
-function showSignIn() {
+/** @param {string} denial why the agent has refused the last request */
+function showSignIn(denial) {
+  const wasSignedIn = forgetSession();
   view = () => [];
+  standIn = undefined;
+  loading = undefined;
+  document.title = "Weft";
+  document.querySelectorAll("dialog").forEach((dialog) => dialog.close());
+  showOutage("");
   showWarnings([]);
   for (const id of ["cluster", "pages", "status", "caller"]) part(id).replaceChildren();
   if (document.querySelector(".sign-in")) return;
   const file = input("file", { type: "file" });
   const body = [
     h("h1", {}, "Sign in"),
+    wasSignedIn && h("p", { role: "status" }, `Your sign-in has ended (${denial}). Nothing that you had not submitted was changed.`),
     // For password managers.
     input("user", { autocomplete: "username", value: "weft", hidden: true }),
     field("Token", input("token", { type: "password", autocomplete: "current-password" })),
@@ -105,7 +123,7 @@ function showSignIn() {
 
 /** @param {string} status the verdict */
 function showStatus(status) {
-  const warning = status !== "ok" && h("a", { href: href("") }, badge(status, VERDICTS.get(status) ?? status));
+  const warning = status !== "ok" && h("a", { href: href("") }, badge(VERDICTS.has(status) ? status : "warning", VERDICTS.get(status) ?? `Health ${status}`));
   update(part("status"), present([warning]));
   document.title = present([part("cluster").textContent, status, "Weft"]).join(" · ");
 }
@@ -135,43 +153,77 @@ function showWarnings(texts) {
   part("warnings").hidden = warnings.length === 0;
 }
 
-async function refresh() {
+/** Keeps the page as it was, with the user's search and focus, under what is known. @param {string} reason @param {import("./api.js").Health} [health] */
+function showWithoutStatus(reason, health) {
+  standIn = health ? () => verdict(health) : unknownHealth;
+  loading = undefined;
+  showStatus(health?.status ?? "unknown");
+  showOutage(reason);
+  draw();
+}
+
+/** @param {unknown} error */
+function messageOf(error) {
+  return error instanceof Error ? error.message : String(error);
+}
+
+/** Loads the page, and shows it unless a later load has begun. @param {Caller} caller @param {Status} status */
+async function reload(caller, status) {
+  const own = load(caller, status);
+  loading = own;
+  let loaded = view;
+  let outage = "";
+  try {
+    loaded = await own;
+  } catch (error) {
+    outage = messageOf(error);
+  }
+  if (loading !== own) return;
+  loading = undefined;
+  view = loaded;
+  standIn = undefined;
+  showOutage(outage);
+  draw();
+}
+
+/** Polls the status, which does not wait for a page that loads slowly. */
+async function poll() {
   clearTimeout(timer);
   const own = ++latest;
-  let loaded = view;
-  /** @type {typeof leaderless} */
-  let health;
-  let outage = "";
+  // Without a leader each status takes long, and what the agents know stays on the page as long as this agent replies.
+  let isLeaderless = false;
+  const silence = setTimeout(() => own === latest && !isLeaderless && showWithoutStatus("This agent does not reply, or waits for the leader."), SILENCE_MS);
   try {
     /** @type {Caller} */
     const caller = await call("GET", "/caller");
     if (own !== latest) return;
     showCaller(caller);
+    isLeaderless = standIn !== undefined && standIn !== unknownHealth;
     /** @type {Status} */
     const status = await call("GET", "/status");
     if (own !== latest) return;
+    noteReply();
     record(status.io);
     part("cluster").textContent = status.name;
     showStatus(status.status);
-    loaded = await load(caller, status);
+    if (!loading) reload(caller, status);
   } catch (error) {
     const status = error instanceof ApiError ? error.status : 0;
-    if (status === 401 && own === latest) {
-      showOutage("");
-      return showSignIn();
-    }
-    // The page stays as it was, with the user's search and focus.
-    outage = error instanceof Error ? error.message : String(error);
-    if (status === 503) health = await call("GET", "/health").catch(() => undefined);
+    const health = status === 503 ? await call("GET", "/health").catch(() => undefined) : undefined;
+    if (own !== latest) return;
+    if (status === 401) return showSignIn(messageOf(error));
+    showWithoutStatus(messageOf(error), health);
+  } finally {
+    clearTimeout(silence);
   }
-  if (own !== latest) return;
-  view = loaded;
-  leaderless = health;
-  if (health) showStatus(health.status);
-  showOutage(outage);
   // A hidden page asks nothing, so its session ends.
-  if (!document.hidden) timer = setTimeout(refresh, INTERVAL_MS);
-  draw();
+  if (!document.hidden) timer = setTimeout(poll, INTERVAL_MS);
+}
+
+/** Reads everything again, since a load that is in progress may show the state before a change. */
+function refresh() {
+  loading = undefined;
+  return poll();
 }
 
 function navigate() {

@@ -31,7 +31,7 @@ export async function overviewPage({ caller, status }) {
     verdict(status, muted(summary.join(" · "))),
     ...recovery(status.recovery),
     h("div", { class: "columns" }, card("Capacity", ...status.pools.map(capacity)), ...charts()),
-    hardware(status.leader, nodes, drives),
+    hardware(caller, status.leader, nodes, drives),
     events(),
   ];
 }

@@ -6,8 +6,8 @@ import { backupSchedulesOf } from "./backup-schedules.js";
 import { ask, confirmLoss, edit, field, input, readSettings, select, settingField } from "./dialogs.js";
 import { bar, button, card, facts, h, heading, muted, paragraph, prose } from "./dom.js";
 import { eventsOf } from "./events.js";
-import { CODECS, NAME_HELP } from "./fields.js";
-import { bytes, count, interval, orNone, parseCount, parseInterval, parseSize, plural } from "./format.js";
+import { CLASSES, CODECS, NAME_HELP } from "./fields.js";
+import { bytes, count, interval, orNone, parseCount, parseInterval, parseList, parseSize, plural } from "./format.js";
 import { link, volumesLink } from "./links.js";
 import { listingCard } from "./listing.js";
 import { mayAdminister } from "./roles.js";
@@ -64,11 +64,31 @@ function placement(pool) {
   ];
 }
 
+/** @param {Pick<Pool, "classes" | "fast_pool">} pool @returns {import("./dialogs.js").Setting[]} */
+function tiers({ classes, fast_pool }) {
+  return [
+    { name: "classes", label: "Drive classes", value: classes.join(", "), help: `Some of ${CLASSES.join(", ")}.`, parse: parseList },
+    { name: "fast_pool", label: "Fast pool", value: fast_pool ?? "", help: "A pool of faster drives that takes the small writes. Empty for none.", parse: (text) => text || null },
+    {
+      name: "allow_weaker_fast_pool",
+      label: "A fast pool that survives fewer failures",
+      value: "",
+      choices: [["", "Refuse it"], ["on", "Accept it, and the lower protection"]],
+      parse: Boolean,
+    },
+  ];
+}
+
 function create() {
+  const media = tiers({ classes: [], fast_pool: null });
   const settings = placement({ ec: "4+2", domain: "node", shards_per_domain: 1 });
   const rooms = field("Rooms", select("stretched", [["", "One"], ["on", "Stretched over two"]]), "A stretched pool survives either room, and chooses the three settings below itself.");
-  ask("Create a pool", [field("Name", input("name"), NAME_HELP), rooms, ...settings.map(settingField)], "Create", async (value) => {
-    await createNew("pool", "/pools", { name: value("name"), ...(value("stretched") ? { stretched: true } : readSettings(settings, value)) });
+  ask("Create a pool", [field("Name", input("name"), NAME_HELP), rooms, ...[...settings, ...media].map(settingField)], "Create", async (value) => {
+    await createNew("pool", "/pools", {
+      name: value("name"),
+      ...(value("stretched") ? { stretched: true } : readSettings(settings, value)),
+      ...readSettings(media.filter(({ name }) => value(name)), value),
+    });
     location.hash = href("pools", value("name"));
   });
 }
@@ -83,7 +103,8 @@ function change(pool) {
     ...placement(pool),
     { name: "min_parity", label: "Least parity during an outage", value: String(pool.min_parity), help: "1 to 4 shards. Below that, volumes wait.", parse: parseCount },
     { name: "rebuild_room", label: "Room for the rebuild of", value: pool.rebuild_room, choices: [["domain", "A failure domain"], ["drive", "A drive"], ["none", "Nothing"]] },
-  ], (changed) => call("PATCH", path`/pools/${pool.name}`, changed));
+    ...tiers(pool),
+  ], (changed) => call("PATCH", path`/pools/${pool.name}`, { ...changed, no_fast_pool: "fast_pool" in changed && changed.fast_pool === null }));
 }
 
 /** @param {Pool} pool */

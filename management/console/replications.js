@@ -1,9 +1,10 @@
 // Replication to and from another site.
 
 import { call, list, path } from "./api.js";
-import { ask, checkbox, confirmLoss, edit, field, input } from "./dialogs.js";
+import { ask, checkbox, confirmLoss, edit, field, input, select } from "./dialogs.js";
 import { badge, button, heading, joined, paragraph, present, prose, span } from "./dom.js";
-import { bytes, duration, interval, orNone, parseInterval, parseRate, rate, time } from "./format.js";
+import { bytes, duration, interval, orNone, parseInterval, parseList, parseRate, rate, time } from "./format.js";
+import { selectorLink } from "./labels.js";
 import { shortLink } from "./links.js";
 import { listingCard } from "./listing.js";
 import { mayAdminister } from "./roles.js";
@@ -19,12 +20,16 @@ const STATES = new Map([
 function create() {
   ask("Replicate volumes of another site", [
     field("Peer", input("peer"), "The other site's name under [[peer]] in the agents' configuration."),
-    field("Volumes", input("volumes"), "The other site's volumes, separated by commas. They get one common recovery point."),
+    field("Volumes", input("volumes", {}), "The other site's volumes, separated by commas. They get one common recovery point."),
+    field("Or a selector", input("selector", {}), "Such as app=shop. The group then also takes later volumes with those labels."),
+    field("Name", input("name", {}), "A selector needs one. Empty for the first volume's name."),
     field("Every", input("every", { required: true, value: "5m" }), "From 1m to 7d."),
     field("Pool", input("pool", { required: true, value: "default" })),
   ], "Create", (value) => call("POST", "/replications", {
     peer: value("peer"),
-    volumes: value("volumes").split(/[\s,]+/).filter(Boolean),
+    volumes: parseList(value("volumes")),
+    selector: value("selector").replaceAll(" ", "") || null,
+    name: value("name") || null,
     every_seconds: parseInterval(value("every")),
     pool: value("pool"),
   }));
@@ -51,10 +56,11 @@ function askTo({ name }, verb, label, text, body) {
 }
 
 /** @param {Replication} replication */
-function force({ name, recovery_point, damage }) {
+function force({ name, recovery_point, damage, joining }) {
   const warning = paragraph(
     `The volumes go to ${recovery_point?.name} of ${time(recovery_point?.taken_at)}. `,
     "Later writes of the other site are missing here, and nothing stops its hosts.",
+    joining.length > 0 && ` The first copy of ${joining.join(", ")} has not finished, so that will be missing.`,
     ...prose(damage ? ` Warning: ${damage}.` : ""),
   );
   const both = checkbox("both", "Promote even if the other site replies and still has the primaries");
@@ -63,10 +69,13 @@ function force({ name, recovery_point, damage }) {
 }
 
 /** @param {Replication} replication */
-function end({ name, role }) {
+function end({ name, role, volumes }) {
   const text = role === "primary" ? "The volumes stay as they are." : "The replicas become ordinary volumes at their recovery point.";
-  confirmLoss(`End replication ${name}`, [paragraph(`${text} The other site keeps its volumes.`)], name, "End", () =>
-    call("DELETE", path`/replications/${name}?force=true`));
+  /** @type {[string, string][]} */
+  const members = volumes.map((volume) => [volume, `Only ${volume}`]);
+  const choice = volumes.length > 1 && field("For", select("volume", [["", "All volumes"], ...members]));
+  confirmLoss(`End replication ${name}`, [paragraph(`${text} The other site keeps its volumes.`), choice], name, "End", (value) =>
+    call("DELETE", path`/replications/${name}?force=true` + (value("volume") && path`&volume=${value("volume")}`)));
 }
 
 /** @param {Replication} replication */
@@ -104,7 +113,7 @@ export async function replicationsPage({ caller }) {
     noun: "replications",
     columns: [
       ["*Name", ({ name }) => name, ({ name }) => name],
-      ["*Volumes", ({ volumes }) => joined(volumes.map((name) => shortLink("volume", name)))],
+      ["*Volumes", ({ volumes, selector }) => joined([selector && span("by ", selectorLink(selector)), ...volumes.map((name) => shortLink("volume", name))])],
       ["Peer", ({ peer }) => peer ?? "", ({ peer }) => peer],
       ["Every", ({ every_seconds }) => interval(every_seconds), ({ every_seconds }) => every_seconds],
       ["Recovery point", ({ recovery_point }) => time(recovery_point?.taken_at), ({ recovery_point }) => recovery_point?.taken_at ?? null],

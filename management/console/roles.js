@@ -12,7 +12,15 @@ export function mayChangeVolumes(caller) {
   return mayAdminister(caller) || caller.role === "volume-operator";
 }
 
+/**
+ * Returns a test of whether the caller's role and the volume's kind allow an operation. The cluster lists the latter.
+ * @param {Caller} caller @param {import("./api.js").Volume} volume @returns {(operation: string) => boolean}
+ */
+export function allowed(caller, { allows }) {
+  return (operation) => mayChangeVolumes(caller) && allows.includes(operation);
+}
+
 /** Events and health checks name the volumes of all pools. @param {Caller} caller */
 export function maySeeAllPools({ role }) {
-  return role !== "volume-operator";
+  return role !== "volume-operator" && role !== "replication";
 }

@@ -7,7 +7,7 @@ import { count, interval, parseCount, parseInterval, time } from "./format.js";
 import { selectorField, selectorLink } from "./labels.js";
 import { link } from "./links.js";
 import { listing } from "./listing.js";
-import { mayAdminister, mayChangeVolumes } from "./roles.js";
+import { allowed, mayAdminister, mayChangeVolumes } from "./roles.js";
 
 /** @typedef {import("./api.js").SnapshotSchedule} Schedule @typedef {import("./api.js").SelectorSchedule} SelectorSchedule */
 
@@ -69,8 +69,9 @@ function remove({ volume, every_seconds }) {
     () => call("DELETE", path`/volumes/${volume}/schedules/${String(every_seconds)}`));
 }
 
-/** @param {import("./api.js").Caller} caller @param {string} [volume] without it, those of all volumes */
-export async function snapshotSchedules(caller, volume) {
+/** @param {import("./api.js").Caller} caller @param {import("./api.js").Volume} [only] without it, those of all volumes */
+export async function snapshotSchedules(caller, only) {
+  const volume = only?.name;
   /** @type {Schedule[]} */
   const schedules = await list(volume ? path`/volumes/${volume}/schedules` : "/schedules");
   const mayChange = mayChangeVolumes(caller);
@@ -82,7 +83,7 @@ export async function snapshotSchedules(caller, volume) {
     ["Newest", (schedule) => time(schedule.last_at), (schedule) => schedule.last_at],
     ["#", (schedule) => schedule.selector ? span(muted("by "), selectorLink(schedule.selector)) : mayChange && joined([button("Change", () => set(schedule.volume, schedule)), button("Remove", () => remove(schedule), "danger")], " ")],
   ];
-  return () => section("Snapshot schedules", [mayChange && volume && button("Schedule snapshots", () => set(volume))], ...listing(schedules, {
+  return () => section("Snapshot schedules", [volume && allowed(caller, only)("schedule") && button("Schedule snapshots", () => set(volume))], ...listing(schedules, {
     noun: "snapshot schedules",
     columns: present(columns),
     key: (schedule) => `${schedule.volume} ${schedule.every_seconds}`,

@@ -1,12 +1,13 @@
 // The snapshots of a volume.
 
 import { call, createNew, path } from "./api.js";
-import { ask, confirmLoss, field, input, tell } from "./dialogs.js";
+import { ask, confirmLoss, field, input, select, tell } from "./dialogs.js";
 import { button, joined, paragraph, section } from "./dom.js";
 import { NAME_HELP } from "./fields.js";
 import { bytes, time } from "./format.js";
 import { shortLink } from "./links.js";
 import { listing } from "./listing.js";
+import { allowed, mayAdminister, mayChangeVolumes } from "./roles.js";
 
 /** @typedef {import("./api.js").Volume} Volume @typedef {import("./api.js").Snapshot} Snapshot */
 
@@ -52,15 +53,32 @@ function remove(volume, snapshot) {
   });
 }
 
-/** @param {Volume} volume @param {Snapshot[]} snapshots @param {boolean} mayChange */
-export function snapshotsCard(volume, snapshots, mayChange) {
+/** @param {Volume} volume @param {Snapshot} snapshot */
+function hold(volume, snapshot) {
+  ask(`Hold ${volume.name}@${snapshot.name}`, [field("Name of the hold", input("name"), "Nothing deletes the snapshot until the hold is released.")], "Hold",
+    (value) => call("POST", path`/volumes/${volume.name}/snapshots/${snapshot.name}/holds`, { name: value("name") }));
+}
+
+/** @param {Volume} volume @param {Snapshot} snapshot */
+function release(volume, snapshot) {
+  ask(`Release ${volume.name}@${snapshot.name}`, [field("Hold", select("hold", snapshot.holds.map((name) => [name, name])))], "Release",
+    (value) => call("DELETE", path`/volumes/${volume.name}/snapshots/${snapshot.name}/holds/${value("hold")}`));
+}
+
+/** @param {Volume} volume @param {Snapshot[]} snapshots @param {import("./api.js").Caller} caller */
+export function snapshotsCard(volume, snapshots, caller) {
+  const may = allowed(caller, volume);
+  const mayHold = mayAdminister(caller) && may("change");
   /** @param {Snapshot} snapshot */
-  const actions = (snapshot) => mayChange && joined([
-    button("Clone", () => clone(volume, snapshot)),
-    button("Revert", () => revert(volume, snapshot), "danger"),
-    button("Delete", () => remove(volume, snapshot), "danger"),
+  const actions = (snapshot) => joined([
+    mayChangeVolumes(caller) && button("Clone", () => clone(volume, snapshot)),
+    mayHold && !snapshot.internal && button("Hold", () => hold(volume, snapshot)),
+    mayHold && snapshot.holds.length > 0 && button("Release", () => release(volume, snapshot)),
+    may("use") && button("Revert", () => revert(volume, snapshot), "danger"),
+    // A replica needs its recovery point.
+    may(snapshot.internal ? "write" : "change") && button("Delete", () => remove(volume, snapshot), "danger"),
   ], " ");
-  return section("Snapshots", [mayChange && button("Take snapshot", () => take(volume))], ...listing(snapshots, {
+  return section("Snapshots", [may("use") && button("Take snapshot", () => take(volume))], ...listing(snapshots, {
     noun: "snapshots",
     columns: [
       ["*Name", (snapshot) => snapshot.name, (snapshot) => snapshot.name],

@@ -1,4 +1,4 @@
-// Work on backups, which the agent that serves this page runs as tasks.
+// Work that takes long: backups, which the agent that serves this page runs, and the moves and scrubs of the cluster.
 
 import { explain } from "./advice.js";
 import { call, list, path } from "./api.js";
@@ -40,12 +40,12 @@ function progress(task) {
   return span(badge("note", task.state), task.remaining_bytes !== null && ` ${bytes(task.remaining_bytes)} left`, task.message && ` ${task.message}`);
 }
 
-/** Starts a task, and shows it in a dialogue until that is closed. @param {string} title @param {string} target @param {object} request */
+/** Starts a task, and shows it in a dialogue until that is closed. @param {string} title @param {string} target @param {object} [request] */
 export async function start(title, target, request) {
   /** @type {Task} */
   let task = await call("POST", target, request);
   const state = h("p", { role: "status" }, progress(task));
-  const note = h("p", { class: "muted" }, "It goes on if you close this. The page Backups lists it.");
+  const note = h("p", { class: "muted" }, `It goes on if you close this.${OUTCOMES.has(task.kind) ? " The page Backups lists it." : ""}`);
   const dialog = tell(title, state, note);
   state.onclick = (event) => event.target instanceof HTMLAnchorElement && dialog.close();
   const started = performance.now();

@@ -1,17 +1,19 @@
-// One volume, with its limits and its hosts.
+// One volume.
 
 import { href } from "./address.js";
 import { actionOf } from "./advice.js";
 import { call, list, path } from "./api.js";
 import { backupSchedulesOf } from "./backup-schedules.js";
-import { ask, checkbox, confirmLoss, edit, field, input, tell } from "./dialogs.js";
+import { ask, checkbox, confirmLoss, edit, field, input } from "./dialogs.js";
 import { badge, button, card, facts, h, heading, joined, muted, paragraph, section, span } from "./dom.js";
 import { eventsOf } from "./events.js";
+import { CODECS, NAME_HELP } from "./fields.js";
 import { bytes, count, interval, latency, orNone, parseCount, parseRate, parseSize, plural } from "./format.js";
+import { hostsCard } from "./hosts.js";
 import { labelsCard } from "./labels.js";
 import { link } from "./links.js";
-import { listing } from "./listing.js";
-import { mayChangeVolumes } from "./roles.js";
+import { ownerButtons, protectionButtons } from "./placement.js";
+import { allowed, mayAdminister } from "./roles.js";
 import { snapshotSchedules } from "./snapshot-schedules.js";
 import { readAgain, snapshotsCard } from "./snapshots.js";
 import { stateBadge } from "./volumes.js";
@@ -29,7 +31,11 @@ function remove(volume, snapshots, pool) {
   const target = path`/volumes/${volume.name}`;
   const fate = pool.trash_seconds ? `It stays in the trash for ${interval(pool.trash_seconds)}.` : `Pool ${pool.name} has no trash, so this cannot be undone.`;
   const lost = pool.trash_seconds ? 0 : snapshots.filter((snapshot) => !snapshot.internal).length;
-  const body = [paragraph(fate), lost > 0 && checkbox("snapshots", `Also delete its ${plural(lost, "snapshot")}`)];
+  const otherSite = volume.replication !== null && paragraph(
+    `It is in replication ${volume.replication}. The other site keeps its replica, which gets no further writes. `,
+    "Unless that replication follows a selector, its cycles fail until you take the volume out there.",
+  );
+  const body = [paragraph(fate), otherSite, lost > 0 && checkbox("snapshots", `Also delete its ${plural(lost, "snapshot")}`)];
   confirmLoss(`Delete ${volume.name} and its data`, body, volume.name, "Delete", async (value) => {
     /** @type {[Volume, Snapshot[], import("./api.js").Pool]} */
     const [now, snapshotsNow, poolNow] = await Promise.all([readAgain(volume), list(`${target}/snapshots`), call("GET", path`/pools/${pool.name}`)]);
@@ -41,6 +47,25 @@ function remove(volume, snapshots, pool) {
     await call("DELETE", `${target}?force=${lost > 0}`);
     location.hash = href("volumes");
   });
+}
+
+/** @param {Volume} volume */
+function rename(volume) {
+  const name = field("New name", input("name", { required: true, value: volume.name }), `Hosts keep their connections. ${NAME_HELP}`);
+  ask(`Rename ${volume.name}`, [name], "Rename", async (value) => {
+    await readAgain(volume);
+    await call("PATCH", path`/volumes/${volume.name}`, { name: value("name") });
+    location.hash = href("volumes", value("name"));
+  });
+}
+
+/** @param {Volume} volume */
+function changeStorage({ name, guarantee, compression, room }) {
+  edit(`Storage of ${name}`, "Another codec applies to later writes.", [
+    { name: "guarantee", label: "Space", value: guarantee ? "on" : "", choices: [["", "Thin"], ["on", "Guaranteed"]], parse: Boolean },
+    { name: "compression", label: "Compression", value: compression, choices: CODECS },
+    { name: "room", label: "Preferred room", value: room ?? "", help: "The rack of its owner. Empty for any.", parse: (text) => text || null },
+  ], (changed) => call("PATCH", path`/volumes/${name}`, { ...changed, no_room: "room" in changed && changed.room === null }));
 }
 
 /** @param {Volume} volume */
@@ -64,69 +89,34 @@ function limitsCard(volume, mayChange) {
   ]));
 }
 
-/** @param {Volume} volume */
-function attach({ name }) {
-  const fields = [
-    field("Host NQN", input("host"), "On Linux it is in /etc/nvme/hostnqn."),
-    field("Host addresses", input("from", { required: false }), "Only for a kernel without NVMe authentication, such as Debian 12's. Otherwise the host gets a secret."),
-    checkbox("shared", "Share the volume with its other hosts. That destroys a file system that is not made for sharing."),
-  ];
-  ask(`Attach ${name} to a host`, fields, "Attach", async (value) => {
-    const from = value("from").split(/[\s,]+/).filter(Boolean);
-    /** @type {{commands: string[]}} */
-    const { commands } = await call("POST", path`/volumes/${name}/hosts`, { host: value("host"), from, shared: Boolean(value("shared")) });
-    tell(`Volume ${name} is attached`, paragraph("Run these commands on the host, as root:"), h("pre", {}, commands.join("\n")));
-  });
-}
-
-/** @param {Volume} volume @param {string} host */
-function detach({ name }, host) {
-  const warning = paragraph(`Its connections are closed, and its I/O fails. Unmount the volume on ${host} first.`);
-  confirmLoss(`Detach ${name}`, [warning], "", "Detach", () => call("DELETE", path`/volumes/${name}/hosts/${host}`));
-}
-
 /** @param {Volume} volume @param {boolean} mayChange */
-function hostsCard(volume, mayChange) {
-  /** @param {string} host */
-  const paths = (host) => volume.connected_hosts.find((connected) => connected.host === host)?.nodes.length ?? 0;
-  return section("Hosts", [mayChange && button("Attach", () => attach(volume))], ...listing(volume.allowed_hosts, {
-    noun: "hosts",
-    columns: [
-      ["*NQN", (host) => h("code", {}, host), (host) => host],
-      ["Connection", (host) => (paths(host) ? badge("ok", plural(paths(host), "path")) : badge("note", "not connected")), paths],
-      ["#", (host) => mayChange && button("Detach", () => detach(volume, host), "danger")],
-    ],
-    key: (host) => host,
-    words: (host) => [host],
-    empty: "No host may use this volume.",
-    sort: "NQN",
-    isPart: true,
-  }));
-}
-
-/** @param {Volume} volume */
-function storageCard(volume) {
-  const { may_fail } = volume;
+function storageCard(volume, mayChange) {
   const [base, snapshot] = volume.clone_of?.split("@") ?? [];
-  return card("Storage", facts([
+  return section("Storage", [mayChange && button("Change storage", () => changeStorage(volume))], facts([
     ["Size", `${bytes(volume.size_bytes)}, of which ${bytes(volume.stored_bytes)} are stored`],
     ["Pool", span(link("pool", volume.pool), `, ${volume.ec}`)],
     ["Space", volume.guarantee ? "guaranteed" : "thin"],
     ["Fast pool", volume.fast_pool && link("pool", volume.fast_pool)],
     ["Moving from pool", volume.moving_from && link("pool", volume.moving_from)],
-    ["Failures to spare", String(volume.failures_to_spare ?? "–")],
     ["Preferred room", volume.room],
-    ["Racks that may fail", may_fail && may_fail.intact.racks > 0 && `${may_fail.intact.racks} with the data intact, ${may_fail.served.racks} with it served`],
-    ["Servers that may fail", may_fail && `${may_fail.intact.servers} with the data intact, ${may_fail.served.servers} with it served`],
-    ["Drives that may fail", may_fail && `${may_fail.intact.drives} with the data intact, ${may_fail.served.drives} with it served`],
     ["Services", [volume.encrypted && (volume.protection?.encrypted === false ? "new writes encrypted" : "encrypted"), volume.compression !== "off" && `compressed with ${volume.compression}`].filter(Boolean).join(", ")],
+    ["Replication", volume.replication && span(h("a", { href: href("replications", "", { q: volume.replication }) }, volume.replication), !volume.allows.includes("write") && ", a replica that only the other site changes")],
     ["Clone of", base && span(link("volume", base), `@${snapshot}`)],
   ]));
 }
 
 /** @param {import("./api.js").Strength} strength */
 function losses({ racks, servers, drives }) {
-  return [racks > 0 && plural(racks, "rack"), plural(servers, "server"), plural(drives, "drive")].filter(Boolean).join(" or ");
+  const counts = [racks > 0 && plural(racks, "rack"), servers > 0 && plural(servers, "server"), drives > 0 && plural(drives, "drive")];
+  return counts.filter(Boolean).join(" or ") || "nothing";
+}
+
+/** Says what may fail on top of what is missing now. @param {Volume} volume */
+function tolerance({ may_fail }) {
+  if (!may_fail) return "unknown";
+  const intact = losses(may_fail.intact);
+  const served = losses(may_fail.served);
+  return served === intact ? intact : `${intact} with the data intact, and ${served} with the volume served`;
 }
 
 /** @param {import("./api.js").Gap} gap */
@@ -138,25 +128,29 @@ function gapFinding(gap) {
   return h("div", { class: "finding gap", "data-key": cause }, badge(tone, state.replaceAll("_", " ")), span(message, left), h("span", { class: "muted" }, ...actionOf(gap)));
 }
 
-/** Shows the leader's verdict on all data of the volume, including data in bases and stores. @param {Volume} volume */
-function protectionCard({ protection, encrypted }) {
+/**
+ * Shows the leader's verdict on all data of the volume, including data in bases and stores.
+ * @param {Volume} volume @param {import("./dom.js").Child[]} actions
+ */
+function protectionCard(volume, actions) {
+  const { protection, encrypted } = volume;
   if (!protection) return card("Protection", muted("Unknown: the cluster's leader gives no verdict on this volume."));
-  const { promised, achieved } = protection;
-  return card("Protection", facts([
-    ["Promised", `survives the loss of ${losses(promised)}`],
-    ["Achieved", `survives the loss of ${losses(achieved)}`],
+  return section("Protection", actions, facts([
+    ["May still fail", tolerance(volume)],
+    ["Its settings allow for", losses(protection.promised)],
     ["Encrypted", protection.encrypted ? "all data" : encrypted ? badge("warning", "not all data") : "no"],
     ["Data in pools", joined(protection.pools.map((pool) => link("pool", pool)))],
     ["Damage", protection.damaged ? badge("error", "some blocks cannot be read") : "none found"],
   ]), ...protection.gaps.map(gapFinding));
 }
 
-/** @param {Volume} volume */
-function accessCard({ owner, io, subnqn }) {
+/** @param {Volume} volume @param {import("./dom.js").Child[]} actions */
+function accessCard({ owner, pinned_to, io, subnqn }, actions) {
   /** @param {number} commands @param {number} rate @param {number} micros */
   const load = (commands, rate, micros) => (commands ? `${count(commands)}/s · ${bytes(rate)}/s · ${latency(micros)}` : "none");
-  return card("Access", facts([
+  return section("Access", actions, facts([
     ["Owner", owner ? link("node", owner) : "–"],
+    ["Pinned to", pinned_to],
     ["Reads", io && load(io.reads_per_second, io.read_bytes_per_second, io.read_latency_micros)],
     ["Writes", io && load(io.writes_per_second, io.write_bytes_per_second, io.write_latency_micros)],
     ["NQN", h("code", {}, subnqn)],
@@ -164,7 +158,7 @@ function accessCard({ owner, io, subnqn }) {
 }
 
 /** @type {import("./main.js").Page} */
-export async function volumePage({ caller, name }) {
+export async function volumePage({ caller, status, name }) {
   const target = path`/volumes/${name}`;
   /** @type {Volume} */
   const volume = await call("GET", target);
@@ -172,18 +166,22 @@ export async function volumePage({ caller, name }) {
   const [snapshots, pool, schedules, backups, events] = await Promise.all([
     list(`${target}/snapshots`),
     call("GET", path`/pools/${volume.pool}`),
-    snapshotSchedules(caller, name),
-    backupSchedulesOf(caller, "volume", name),
+    snapshotSchedules(caller, volume),
+    backupSchedulesOf(caller, "volume", name, volume.allows),
     eventsOf(caller, "volume", name),
   ]);
-  const mayChange = mayChangeVolumes(caller);
+  const may = allowed(caller, volume);
+  const mayPlace = mayAdminister(caller);
   return () => [
-    heading([name, " ", stateBadge(volume)], mayChange && button("Grow", () => grow(volume)), mayChange && button("Delete", () => remove(volume, snapshots, pool), "danger")),
-    h("div", { class: "columns" }, storageCard(volume), accessCard(volume), limitsCard(volume, mayChange)),
-    protectionCard(volume),
-    labelsCard(volume, mayChange),
-    hostsCard(volume, mayChange),
-    snapshotsCard(volume, snapshots, mayChange),
+    heading([name, " ", stateBadge(volume)],
+      may("write") && button("Grow", () => grow(volume)),
+      may("move") && button("Rename", () => rename(volume)),
+      may("write") && button("Delete", () => remove(volume, snapshots, pool), "danger")),
+    h("div", { class: "columns" }, storageCard(volume, may("change")), accessCard(volume, mayPlace ? ownerButtons(volume) : []), limitsCard(volume, may("change"))),
+    protectionCard(volume, mayPlace ? protectionButtons(volume, status) : []),
+    labelsCard(volume, may("change")),
+    hostsCard(volume, may("use")),
+    snapshotsCard(volume, snapshots, caller),
     schedules(),
     backups(),
     events(),

@@ -2,87 +2,31 @@
 
 import os
 import re
-import shutil
 import subprocess
 import threading
 import uuid
-from pathlib import Path
 
-import pytest
 import requests
 from conftest import Cluster, wait_until
-from playwright.sync_api import Page, Route, expect, sync_playwright
+from console_page import (
+    HOSTILE,
+    acknowledge,
+    cancel,
+    card,
+    closed,
+    confirm,
+    follow,
+    refused,
+    repository,
+    row,
+    screenshot,
+    sign_in,
+    submit,
+    visit,
+)
+from playwright.sync_api import Page, Route, expect
 
-HOSTILE = "nqn.<img/src=x/onerror=alert(1)>\"'</code><script>alert(2)</script>/../%2F?#&`id`" + "x" * 100
-
-expect.set_options(timeout=120_000)
-
-
-@pytest.fixture
-def page():
-    """Fail the test for any script error, dialogue of a script, breach of the page's policy or outside request."""
-    faults = []
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
-        page = browser.new_page(ignore_https_errors=True, viewport={"width": 1280, "height": 800})
-        page.set_default_timeout(120_000)
-        page.on("pageerror", faults.append)
-        page.on("dialog", faults.append)
-        page.on("console", lambda line: "Failed to load resource" in line.text or faults.append(line.text))
-        page.on("request", lambda request: "://127.0.1.1:8420/" in request.url or faults.append(request.url))
-        yield page
-        browser.close()
-    assert faults == []
-
-
-def screenshot(page, name):
-    if directory := os.environ.get("WEFT_SCREENSHOTS"):
-        page.screenshot(path=Path(directory) / f"{name}.png", full_page=True)
-
-
-def submit(scope, opener, action=None, **fields):
-    """Open a dialogue with a button of the page, or of a part of it, and submit that."""
-    scope.get_by_role("button", name=opener, exact=True).first.click()
-    confirm(getattr(scope, "page", scope), action or opener, **fields)
-
-
-def confirm(page, action, **fields):
-    for name, value in fields.items():
-        page.locator(f"dialog [name={name}]").fill(value)
-    page.locator("dialog").get_by_role("button", name=action, exact=True).click()
-
-
-def closed(page):
-    expect(page.locator("dialog")).to_have_count(0)
-
-
-def acknowledge(page, text):
-    expect(page.locator("dialog").filter(has_text=text)).to_be_visible()
-    page.get_by_role("button", name="Close").click()
-    closed(page)
-
-
-def follow(scope, name):
-    scope.get_by_role("link", name=name, exact=True).first.click()
-
-
-def card(page, title):
-    return page.get_by_role("region", name=title, exact=True)
-
-
-def row(scope, text):
-    return scope.locator("tbody tr").filter(has_text=text)
-
-
-def sign_in(page, token, place=""):
-    page.goto(f"https://127.0.1.1:8420/#/{place}")
-    page.get_by_label("Token").fill(token)
-    page.keyboard.press("Enter")
-    expect(page.get_by_role("button", name="Sign out")).to_be_visible()
-
-
-def repository(cluster):
-    return f'[[api.repository]]\nname = "nas"\nlocation = "{cluster.directory}/backups"'
+pytest_plugins = ["console_page"]
 
 
 def test_an_operator_signs_in_and_manages_a_volume(cluster, page):
@@ -110,10 +54,18 @@ def test_an_operator_signs_in_and_manages_a_volume(cluster, page):
         submit(page, action, name=name)
         expect(page.locator("dialog .problem")).to_contain_text(f"called {name} exists already")
         page.get_by_role("button", name="Cancel").click()
-    submit(page, "Grow", size="2GiB")
+    submit(page, "Grow", size="3GB")
+    refused(page, "“3GB” is not a size")
+    confirm(page, "Grow", size="1MiB")
+    refused(page, "shrink")
+    confirm(page, "Grow", size="2GiB")
     submit(page, "Attach", host=f" {HOSTILE} ")
     expect(page.locator("dialog pre")).to_contain_text("transport=tcp,traddr=127.0.1.")
-    page.get_by_role("button", name="Close").click()
+    commands = page.locator("dialog pre").inner_text()
+    acknowledge(page, "is attached")
+    page.get_by_role("button", name="Connect lines").click()
+    assert sorted(page.locator("dialog pre").inner_text().splitlines()) == sorted(commands.splitlines())
+    acknowledge(page, "Connect a host")
     info = cluster.weft("volume", "show", "db")["info"]
     assert (info["size_bytes"], info["snapshots"], info["allowed_hosts"]) == (2 << 30, 1, [HOSTILE])
     assert cluster.weft("volume", "show", "copy")["info"]["clone_of"] == "db@monday"
@@ -138,7 +90,7 @@ def test_an_operator_signs_in_and_manages_a_volume(cluster, page):
     expect(page.locator("tbody tr")).to_have_count(1)
     expect(page.locator("main").get_by_role("button")).to_have_count(0)
     cluster.weft("credential", "revoke", "viewer")
-    expect(page.get_by_role("heading", name="Sign in")).to_be_visible()
+    expect(page.locator(".sign-in")).to_contain_text("has been revoked")
 
 
 def test_the_overview_follows_load_a_drain_and_the_loss_of_nodes(cluster, page):
@@ -416,7 +368,9 @@ def test_pools_limits_schedules_revert_and_the_trash(cluster, page):
     acknowledge(page, "It has the contents of monday.")
     assert "volume_reverted" in str(cluster.weft("events", "db"))
 
-    submit(page, "Schedule snapshots", "Save", every="1h", keep="24")
+    submit(page, "Schedule snapshots", "Save", every="1 hour", keep="24")
+    refused(page, "“1 hour” is not a duration")
+    confirm(page, "Save", every="1h")
     closed(page)
     follow(page, "Schedules")
     submit(row(page, "db"), "Change", "Save", keep="12")
@@ -430,6 +384,8 @@ def test_pools_limits_schedules_revert_and_the_trash(cluster, page):
     page.goto("https://127.0.1.1:8420/#/volumes/db")
     submit(page, "Delete", confirmation="db")
     closed(page)
+    follow(page, "Overview")
+    expect(page.locator(".verdict")).to_contain_text("0 of 0 volumes")
     follow(page, "Trash")
     submit(row(page, "db"), "Restore", name="old")
     expect(page.get_by_role("heading", level=1)).to_contain_text("old")
@@ -478,8 +434,8 @@ def test_a_volume_shows_its_protection_and_the_gaps(cluster: Cluster, page: Page
     sign_in(page, cluster.token)
     follow(page.locator(".finding").filter(has_text="not yet as their settings promise"), "db")
     protection = card(page, "Protection")
-    one, none = "survives the loss of 1 server or 1 drive", "survives the loss of 0 servers or 0 drives"
-    expect(protection.locator("dd")).to_have_text([one, none, "no", "default, safe", "none found"])
+    one = "1 server or 1 drive"
+    expect(protection.locator("dd")).to_have_text(["nothing", one, "no", "default, safe", "none found"])
     expect(protection.locator(".finding .badge.note")).to_have_text("declined")
     expect(protection.locator(".finding")).to_contain_text("some data is read from the base base")
     expect(protection.locator("code")).to_have_text("weft volume flatten db --wait")
@@ -515,7 +471,7 @@ def test_a_change_that_lowers_protection_needs_consent_to_the_refusal_shown(clus
     sign_in(page, cluster.token, "pools/default")
     problem, consent = page.locator("dialog .problem"), page.get_by_label("Accept less protection")
 
-    def refused(action: str, text: str) -> None:
+    def needs_consent(action: str, text: str) -> None:
         with page.expect_response(lambda response: response.status == 409):
             confirm(page, action)
         expect(problem).to_contain_text(text)
@@ -527,11 +483,11 @@ def test_a_change_that_lowers_protection_needs_consent_to_the_refusal_shown(clus
     expect(consent).to_have_count(0)
     page.locator("dialog [name=shards_per_domain]").fill("2")
     for _ in range(2):
-        refused("Save", "volume first would survive 1 server or 2 drives")
+        needs_consent("Save", "volume first would survive 1 server or 2 drives")
     screenshot(page, "consent")
     consent.check()
     cluster.weft("volume", "clone", "base@s", "second", "--pool", "other")
-    refused("Save", "volume second would survive")
+    needs_consent("Save", "volume second would survive")
     assert cluster.weft("pool", "show", "default")["info"]["shards_per_domain"] == 1
     consent.check()
     confirm(page, "Save")
@@ -661,6 +617,12 @@ def test_a_replication_is_created_drilled_promoted_demoted_and_ended(cluster, se
     confirm(page, "Create", volumes="db, db-log", every="1d")
     group = row(page, "db-log")
     expect(group).to_contain_text("idle")
+    visit(page, "volumes/db")
+    expect(card(page, "Storage")).to_contain_text("a replica that only the other site changes")
+    expect(card(page, "Snapshots").get_by_role("button")).to_have_text(["Clone"])
+    offered = set(page.locator("main button").all_inner_texts())
+    assert not offered & {"Grow", "Delete", "Revert", "Attach", "Take snapshot"}, offered
+    visit(page, "replications")
     screenshot(page, "replications")
     submit(group, "Change", "Save", max_bytes_per_second="50MiB")
     closed(page)
@@ -684,8 +646,19 @@ def test_a_replication_is_created_drilled_promoted_demoted_and_ended(cluster, se
     expect(group).to_contain_text("demoted")
     submit(group, "Force", "Promote", confirmation="db")
     expect(group).to_contain_text("primary")
+    visit(page, "volumes/db")
+    page.get_by_role("button", name="Delete").first.click()
+    expect(page.locator("dialog")).to_contain_text("The other site keeps its replica")
+    cancel(page)
+    visit(page, "replications")
     submit(group, "End", confirmation="db")
     expect(page.get_by_text("No volume is replicated")).to_be_visible()
+
+    north.weft("volume", "create", "web", "--size", "8MiB", "--label", "app=web")
+    submit(page, "Replicate volumes", "Create", peer="north", selector="app = web")
+    refused(page, "needs a name")
+    confirm(page, "Create", name="site")
+    expect(row(page, "site")).to_contain_text("by app=web, web")
 
 
 def test_a_role_sees_only_the_pages_and_actions_that_it_may_use(cluster, page):
@@ -704,7 +677,8 @@ def test_a_role_sees_only_the_pages_and_actions_that_it_may_use(cluster, page):
         "volumes/db": (
             "db",
             {"Grow", "Delete", "Change limits", "Attach", "Detach", "Take snapshot", "Clone", "Revert"}
-            | {"Schedule snapshots", "Change", "Remove", "Change labels"},
+            | {"Schedule snapshots", "Change", "Remove", "Change labels"}
+            | {"Rename", "Change storage", "Connect lines"},
         ),
         "pools": ("Pools", set()),
         "pools/default": ("Pool default", set()),
@@ -714,10 +688,10 @@ def test_a_role_sees_only_the_pages_and_actions_that_it_may_use(cluster, page):
         "drives/n1-drive0": ("Drive n1-drive0", set()),
     }
     common = ["Overview", "Volumes", "Pools", "Schedules", "Replication", "Trash"]
-    refused = []
-    page.on("response", lambda response: response.status == 403 and refused.append(response.url))
+    denied = []
+    page.on("response", lambda response: response.status == 403 and denied.append(response.url))
     for role, options, pages in (
-        ("read-only", [], [*common, "Events"]),
+        ("read-only", [], [*common, "Events", "Notifications"]),
         ("volume-operator", ["--pool", "default"], common),
     ):
         sign_in(page, cluster.credential(role, "--role", role, *options))
@@ -733,4 +707,4 @@ def test_a_role_sees_only_the_pages_and_actions_that_it_may_use(cluster, page):
         expect(page.locator("main")).to_contain_text(f"The role {role} cannot see this page.")
         page.get_by_role("button", name="Sign out").click()
         expect(page.get_by_role("heading", name="Sign in")).to_be_visible()
-    assert refused == []
+    assert denied == []

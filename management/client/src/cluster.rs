@@ -46,7 +46,7 @@ pub struct ClusterStatus {
     pub drives_online: usize,
     /// Names of the drives that are offline, failed, unreachable, or on a node that is down.
     pub drives_down: Vec<String>,
-    /// Number of volumes.
+    /// Number of volumes, without those in the trash.
     pub volumes: usize,
     /// Names of the volumes that do not serve all their data, because they wait for drives or an owner.
     pub volumes_waiting: Vec<String>,
@@ -202,7 +202,7 @@ impl ClusterStatus {
         let (up, down): (Vec<_>, Vec<_>) = map.nodes.values().partition(|node| view::node_is_up(node));
         let (online, offline): (Vec<_>, Vec<_>) = view::drives(map).partition(|drive| map.in_service(drive));
         let waiting = map
-            .volumes_for(Operation::Count)
+            .volumes_for(Operation::List)
             .filter(|volume| !owners.is_readable(volume, health));
         let mut volumes = health.volumes.values();
         let knows_io = health.volumes.is_empty() || volumes.any(|volume| volume.stored_bytes.is_some());
@@ -222,7 +222,7 @@ impl ClusterStatus {
             drives: online.len() + offline.len(),
             drives_online: online.len(),
             drives_down: offline.into_iter().map(|drive| drive.name.clone()).collect(),
-            volumes: map.volumes_for(Operation::Count).count(),
+            volumes: map.volumes_for(Operation::List).count(),
             volumes_waiting: waiting.map(|volume| volume.name.clone()).collect(),
             pools: pools
                 .map(|(id, space)| PoolStatus {
@@ -236,11 +236,11 @@ impl ClusterStatus {
                     )
                 })
                 .collect(),
-            // De-duplication stores are left out: a store's health shows in the volumes that use the store.
+            // The trash and the stores are left out: their health shows in the volumes that read from them.
             volumes_by_health: count_by_health(health, |id| {
                 map.volumes
                     .get(id)
-                    .is_none_or(|volume| volume.allows(Operation::Count))
+                    .is_none_or(|volume| volume.allows(Operation::List))
             }),
             health: HealthReport::of(health),
             recovery: RebuildStatus::new(map, status, health),

@@ -321,14 +321,39 @@ impl Client {
             Some(snapshot) => volume.services.snapshots[&snapshot].subnqn(crate::cluster::cluster_id(&map)?),
             None => volume.subnqn.clone(),
         };
-        let mut attached = HostAttachment::new(after, volume, name.to_owned(), subnqn, host, spec.digests)?;
+        let attached = HostAttachment::new(after, volume, name.to_owned(), subnqn, host, spec.digests)?;
+        let revealed = self.with_secrets(after, attached).await;
+        revealed.map_err(|error| error.with_detail(APPLIED))
+    }
+
+    /// Says again how a host connects to a volume to which it is attached, with the secrets that the caller may read.
+    ///
+    /// # Errors
+    /// `NotFound` if the host is not attached.
+    pub async fn host_attachment(&self, name: &str, host: &str) -> Result<HostAttachment> {
+        let map = self.map_with(name).await?;
+        let volume = volume_named(&map, name)?;
+        let host = allowed_host(volume, host)
+            .ok_or_else(|| Error::missing("host", host))?
+            .clone();
+        let map = self.map_of(&Scope::of([volume.id]).and_host(&host)).await?;
+        let digests = HostSpec::from(&host).digests;
+        let attached = HostAttachment::new(
+            &map,
+            volume,
+            name.to_owned(),
+            volume.subnqn.clone(),
+            host,
+            digests,
+        )?;
+        self.with_secrets(&map, attached).await
+    }
+
+    async fn with_secrets(&self, map: &ClusterMap, mut attached: HostAttachment) -> Result<HostAttachment> {
         if !attached.secrets.is_empty() {
-            let held = self
-                .held_secrets(after, &Holder::Host(attached.host.clone()))
-                .await;
-            attached.revealed = match held {
+            attached.revealed = match self.held_secrets(map, &Holder::Host(attached.host.clone())).await {
                 Err(error) if error.is_denial() => SecretSet::new(),
-                held => held.map_err(|error| error.with_detail(APPLIED))?.current,
+                held => held?.current,
             };
         }
         Ok(attached.over(TransportType::Tcp))

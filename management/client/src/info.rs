@@ -13,6 +13,7 @@ use weft_proto::id::{DriveId, DriveUuid, HostId, NodeId, PoolId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_state::ClusterMap;
 use weft_state::map::{DomainLevel, Drive, DriveHome, Node, NodeState, Pool, Volume};
+use weft_state::model::Operation;
 use weft_state::redundancy::VolumeHealth;
 
 use crate::owners::Owners;
@@ -351,6 +352,9 @@ pub struct VolumeInfo {
     pub snapshots: usize,
     /// For a clone that has not been flattened: its base, as `VOLUME@SNAPSHOT`.
     pub clone_of: Option<String>,
+    /// What the volume's kind allows: `change` (limits, labels, deleting snapshots), `write` (resize, delete), `use` (hosts, new
+    /// snapshots, revert), `move` (rename, another pool), `export` (also backups), `schedule` and `flatten`.
+    pub allows: Vec<&'static str>,
     /// The name of the volume's replication to or from another site.
     pub replication: Option<String>,
     /// Whether the volume encrypts what it stores. `protection` tells whether inherited data is encrypted too.
@@ -395,6 +399,17 @@ pub struct RegistrantInfo {
     pub holder: bool,
 }
 
+/// The rows of the model's table that decide what users can do with a volume, and their names.
+const USERS_OPERATIONS: [(Operation, &str); 7] = [
+    (Operation::Change, "change"),
+    (Operation::Write, "write"),
+    (Operation::Use, "use"),
+    (Operation::Move, "move"),
+    (Operation::Export, "export"),
+    (Operation::KeepSchedules, "schedule"),
+    (Operation::Flatten, "flatten"),
+];
+
 impl VolumeInfo {
     pub(crate) fn new(map: &ClusterMap, volume: &Volume, owners: &Owners, health: &ClusterHealth) -> Self {
         let status = health.volumes.get(&volume.id);
@@ -437,6 +452,10 @@ impl VolumeInfo {
                 Some((source, snapshot)) => format!("{}@{}", source.name, snapshot.name),
                 None => format!("{}@{}", base.volume, base.snapshot),
             }),
+            allows: USERS_OPERATIONS
+                .into_iter()
+                .filter_map(|(operation, name)| volume.allows(operation).then_some(name))
+                .collect(),
             replication: volume
                 .services
                 .replication

@@ -59,6 +59,19 @@ pub(super) fn operations() -> Vec<Operation> {
             },
         ),
         Operation::new(
+            "GET /volumes/{volume}/hosts/{host}",
+            "getAttachment",
+            &["volume attach"],
+            "Say again how an attached host connects",
+            async |call, _: Nothing| {
+                Ok(Json(
+                    call.client()
+                        .host_attachment(&call["volume"], &call["host"])
+                        .await?,
+                ))
+            },
+        ),
+        Operation::new(
             "DELETE /volumes/{volume}/hosts/{host}",
             "detachHost",
             &["volume detach"],
