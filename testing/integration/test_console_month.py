@@ -80,7 +80,7 @@ def test_a_server_is_maintained_and_replaced(cluster, page):
 
 
 def test_a_drive_is_added_drained_and_removed(cluster, page):
-    cluster.form()
+    cluster.form(settings={"drive_directories": [str(cluster.directory)]})
     sign_in(page, cluster.token, "nodes/n1")
     drive = cluster.directory / "n1/spare"
     submit(page, "Add drive", "Add", path=str(drive))
@@ -88,8 +88,8 @@ def test_a_drive_is_added_drained_and_removed(cluster, page):
     drive.write_bytes(os.urandom(1 << 20))
     os.truncate(drive, 1 << 30)
     drive.chmod(0o666)
-    with page.expect_response(lambda response: response.status == 409):
-        confirm(page, "Add")
+    confirm(page, "Add")
+    refused(page, "is not empty")
     page.get_by_label("Overwrite").check()
     confirm(page, "Add")
     card(page, "Drives").get_by_role("link", name="n1-spare").click()
@@ -194,12 +194,12 @@ def test_a_volume_is_renamed_moved_recoded_scrubbed_and_held(cluster, page):
 
 
 def test_a_fast_pool_the_settings_and_the_doctor(cluster, page):
-    cluster.form()
+    cluster.form(settings={"drive_directories": [str(cluster.directory)]})
     for number in (1, 2, 3):
         drive = cluster.directory / f"n{number}/fast"
         run("truncate", "--size=1G", drive)
         drive.chmod(0o666)
-        cluster.weft("drive", "add", drive, "--agent", f"127.0.1.{number}:7420", "--class", "scm")
+        cluster.weft("drive", "add", "--path", drive, "--agent", f"127.0.1.{number}:7420", "--class", "scm")
     sign_in(page, cluster.token, "pools")
     submit(page, "Create pool", "Create", name="fast", ec="2+1", classes="optane")
     refused(page, "optane")
