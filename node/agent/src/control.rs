@@ -59,6 +59,10 @@ use incarnation::IncarnationStart;
 use inspector::Inspector;
 use recovery::Recovery;
 
+/// The stack of a thread that imports, restores or backs up, as large as that of the command line. The futures of such work are large,
+/// and an unoptimised build needs more than a thread's default for them.
+const TRANSFER_STACK_BYTES: usize = 8 << 20;
+
 /// The metadata service's subdirectory of the data directory.
 const METADATA_DIR: &str = "metadata";
 

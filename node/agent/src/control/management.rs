@@ -98,6 +98,7 @@ pub(super) fn serve(config: &Config, live: LiveConfig, identity: &Identity) -> a
     let reported = || run().inspect_err(|error| supervisor::fail("api-listener", format!("{error:#}")));
     std::thread::Builder::new()
         .name("weft-api".to_owned())
+        .stack_size(super::TRANSFER_STACK_BYTES)
         .spawn(reported)
         .context("start the management thread")?;
     Ok(())

@@ -90,6 +90,7 @@ fn start_thread(
     let reported = || run().inspect_err(|error| supervisor::fail("backup-runner", format!("{error:#}")));
     std::thread::Builder::new()
         .name("weft-backup".to_owned())
+        .stack_size(super::TRANSFER_STACK_BYTES)
         .spawn(reported)
         .context("start the backup thread")?;
     Ok(())
