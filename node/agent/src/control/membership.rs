@@ -279,17 +279,18 @@ impl ControlPlane {
     /// Handles `weft init` on an agent that is in a cluster. It changes nothing.
     async fn init_again(&self, membership: &Membership, request: &InitRequest) -> anyhow::Result<InitReply> {
         let NodeIdentity { cluster, node, .. } = membership.identity;
+        let own = &self.config.name;
         ensure!(
             request.if_not_exists,
             message!(
-                "this agent is already node {node} of cluster {cluster}; pass --if-not-exists to accept that. {}",
+                "this agent is already node {own} of cluster {cluster}; pass --if-not-exists to accept that. {}",
                 self.how_to_leave()
             )
         );
         ensure!(
             request.administrator_key.is_empty() || self.security.phase() > weft_state::security::Phase::Open,
             message!(
-                "this agent is already node {node} of the open cluster {cluster}; run `weft security enable`"
+                "this agent is already node {own} of the open cluster {cluster}; run `weft security enable`"
             )
         );
         self.confirm_membership(membership, CONFIRM_TIMEOUT).await?.ok();
@@ -305,7 +306,7 @@ impl ControlPlane {
         let name = known.context("the cluster map has no cluster ID")?.name;
         ensure!(
             name == request.cluster_name,
-            "this agent is already node {node} of cluster `{name}`, not of `{}`. {}",
+            "this agent is already node {own} of cluster `{name}`, not of `{}`. {}",
             request.cluster_name,
             self.how_to_leave()
         );
@@ -325,6 +326,7 @@ impl ControlPlane {
         seeds: &[String],
     ) -> anyhow::Result<Option<JoinReply>> {
         let NodeIdentity { cluster, node, .. } = membership.identity;
+        let own = &self.config.name;
         let mut seeds = seeds.to_vec();
         let is_confirmed = self
             .confirm_membership(membership, CONFIRM_TIMEOUT)
@@ -342,12 +344,12 @@ impl ControlPlane {
         };
         match added {
             Err(ClientError::AnotherCluster { last }) => bail!(message!(
-                "this agent is already node {node} of cluster {cluster}, and the request is for another one \
+                "this agent is already node {own} of cluster {cluster}, and the request is for another one \
                  ({last}). {}",
                 self.how_to_leave()
             )),
             added => added.with_context(|| {
-                format!("this agent was node {node} of cluster {cluster}, but cannot reach that cluster")
+                format!("this agent was node {own} of cluster {cluster}, but cannot reach that cluster")
             })?,
         }
         // The seeds may have led to a leader. If all addresses have changed, there is none until more nodes have joined.
