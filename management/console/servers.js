@@ -1,7 +1,7 @@
 // The actions on nodes and drives.
 
 import { href } from "./address.js";
-import { call, path } from "./api.js";
+import { call, list, path } from "./api.js";
 import { ask, askWithConsent, checkbox, confirmLoss, field, input, select, tell } from "./dialogs.js";
 import { badge, button, h, paragraph, prose, update } from "./dom.js";
 import { CLASSES } from "./fields.js";
@@ -62,7 +62,9 @@ function startMaintenance({ name, state }) {
     paragraph(ok ? badge("ok", "may stop") : badge("error", "may not stop")),
     ...[...reasons, ...warnings].map((text) => paragraph(...prose(text))),
   ]);
-  if (state === "up") call("POST", "/stop-checks", { nodes: [name] }).then(show, (error) => update(check, [paragraph(...prose(error.message))]));
+  /** @param {Server[]} nodes */
+  const withOthers = (nodes) => nodes.filter((node) => node.name === name || (node.state === "up" && node.maintenance_until !== null)).map((node) => node.name);
+  if (state === "up") list("/nodes").then((nodes) => call("POST", "/stop-checks", { nodes: withOthers(nodes) })).then(show, (error) => update(check, [paragraph(...prose(error.message))]));
   const duration = field("For", input("for", { required: true, value: "1h" }), "Meanwhile its absence starts no rebuild. At most 7d.");
   ask(`Maintenance of node ${name}`, [check, duration], "Start maintenance",
     (value) => call("POST", path`/nodes/${name}/maintenance/start`, { seconds: parseInterval(value("for")) }));

@@ -82,12 +82,25 @@ impl Client {
                 format_duration(MAINTENANCE_MAX)
             )));
         }
-        if !force && view::node_is_up(node_named(&self.map_without_volumes().await?, name)?) {
-            let verdict = self.ok_to_stop(&[name.to_owned()]).await?;
+        let map = self.map_without_volumes().await?;
+        let node = node_named(&map, name)?;
+        if !force && view::node_is_up(node) {
+            // A node in maintenance may stop at any time.
+            let others = map.nodes.values().filter(|other| {
+                other.id != node.id && other.maintenance_until.is_some() && view::node_is_up(other)
+            });
+            let mut names = Vec::from_iter(others.map(|other| other.name.clone()));
+            let beside = if names.is_empty() {
+                String::new()
+            } else {
+                format!(", beside the maintenance of {}", names.join(", "))
+            };
+            names.push(name.to_owned());
+            let verdict = self.ok_to_stop(&names).await?;
             if !verdict.ok {
                 let reasons = verdict.reasons.join("; ");
                 return Err(
-                    Error::refused(format!("node {name} may not stop now: {reasons}")).with_hint(
+                    Error::refused(format!("node {name} may not stop now{beside}: {reasons}")).with_hint(
                         weft_message::message!("remove the cause, or accept the outage with --force"),
                     ),
                 );
