@@ -53,7 +53,7 @@
  *   status: {last_at: number | null, verified_at: number | null} | null}} BackupSchedule
  * @typedef {{volume: string, name: string, state: string, created_at: number | null, size_bytes: number | null,
  *   added_bytes: number | null, origin: string | null, scheduled: boolean}} Backup
- * @typedef {{name: string, volumes: string[], joining: string[], selector: string | null, role: string, state: string, peer: string | null, every_seconds: number,
+ * @typedef {{name: string, volumes: string[], joining: string[], uncovered: string | null, selector: string | null, role: string, state: string, peer: string | null, every_seconds: number,
  *   max_bytes_per_second: number, paused: boolean, recovery_point: {name: string, taken_at: number} | null, lag_seconds: number | null,
  *   behind: boolean, bytes_per_second: number, left_bytes: number | null, problem: string | null,
  *   damage: string | null}} Replication

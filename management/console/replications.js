@@ -56,12 +56,12 @@ function askTo({ name }, verb, label, text, body) {
 }
 
 /** @param {Replication} replication */
-function force({ name, recovery_point, damage, joining }) {
+function force({ name, recovery_point, damage, joining, uncovered }) {
   const warning = paragraph(
     `The volumes go to ${recovery_point?.name} of ${time(recovery_point?.taken_at)}. `,
     "Later writes of the other site are missing here, and nothing stops its hosts.",
     joining.length > 0 && ` The first copy of ${joining.join(", ")} has not finished, so that will be missing.`,
-    ...prose(damage ? ` Warning: ${damage}.` : ""),
+    ...[uncovered, damage].flatMap((problem) => prose(problem ? ` Warning: ${problem}.` : "")),
   );
   const both = checkbox("both", "Promote even if the other site replies and still has the primaries");
   confirmLoss(`Promote ${name} by force`, [warning, both], name, "Promote", (value) =>

@@ -138,6 +138,31 @@ impl Selector {
             has_label != condition.is_negated
         })
     }
+
+    /// Whether it selects every volume that `other` selects.
+    #[must_use]
+    pub fn includes(&self, other: &Self) -> bool {
+        let implies = |given: &Condition, wanted: &Condition| {
+            let follows = match (given.is_negated, wanted.is_negated) {
+                (false, false) => wanted.value.is_none() || wanted.value == given.value,
+                (true, true) => given.value.is_none() || wanted.value == given.value,
+                (false, true) => {
+                    given.value.is_some() && wanted.value.is_some() && wanted.value != given.value
+                }
+                (true, false) => false,
+            };
+            given.key == wanted.key && follows
+        };
+        self.0
+            .iter()
+            .all(|wanted| other.0.iter().any(|given| implies(given, wanted)))
+    }
+
+    /// Returns the keys of the labels that a selected volume must have.
+    pub(crate) fn required_keys(&self) -> impl Iterator<Item = &String> {
+        let required = self.0.iter().filter(|condition| !condition.is_negated);
+        required.map(|condition| &condition.key)
+    }
 }
 
 impl FromStr for Condition {

@@ -470,6 +470,7 @@ impl grpc::metadata_server::Metadata for ClientService {
                 let checked = self
                     .shared
                     .read(|state| rights::check_query(state, &origin.access, query));
+                let checked = checked.and_then(|()| rights::check_scope(&origin.access, scope.as_ref()));
                 checked.map_err(|denial| origin.refuse(&denial))?;
                 let is_visible = |volume: &_| rights::sees(&origin.access, volume);
                 let reply = self.shared.read(|state| match (query, &scope) {

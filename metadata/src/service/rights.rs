@@ -2,6 +2,7 @@
 
 use weft_security::{Access, Denial, Peer};
 use weft_state::hosts::HostCommand;
+use weft_state::scope::{Listing, Scope};
 use weft_state::security::{Phase, Role};
 use weft_state::{ClusterState, Command, Refusal};
 
@@ -122,6 +123,21 @@ pub(super) fn check_query(state: &ClusterState, access: &Access, query: Query) -
         }
     };
     access.require(may, what)
+}
+
+/// Refuses a second site a list by labels of which it would see only a part. That site would take the rest for deleted.
+pub(super) fn check_scope(access: &Access, scope: Option<&Scope>) -> Result<(), Denial> {
+    let listing = scope.and_then(|scope| Some(&scope.page.as_ref()?.listing));
+    let (Some(granted), Some(Listing::Volumes(Some(wanted)))) = (access.replicated(), listing) else {
+        return Ok(());
+    };
+    if granted.selector.as_ref().is_some_and(|own| own.includes(wanted)) {
+        return Ok(());
+    }
+    Err(Denial::Forbidden(format!(
+        "credential {} does not cover all volumes with the labels {wanted}; give it that selector at its site",
+        access.credential_name().unwrap_or_default()
+    )))
 }
 
 /// Whether [`redact`] leaves `volume` in the caller's map.

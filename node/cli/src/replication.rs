@@ -331,8 +331,8 @@ impl Session {
                 format_names(&info.joining)
             );
         }
-        if let Some(damage) = &info.damage {
-            eprintln!("weft: warning: {damage}");
+        for warning in info.uncovered.iter().chain(&info.damage) {
+            eprintln!("weft: warning: {warning}");
         }
         if !is_confirmed {
             let refused =

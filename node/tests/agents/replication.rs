@@ -612,11 +612,32 @@ fn a_group_follows_its_selector_through_a_failover() {
     run(south, sync);
 
     let last = digest(north, "db");
+    run(north, "pool set default --trash 1d");
     run(north, "volume delete db --force");
     run(north, "volume set taken --unlabel app");
     run(south, sync);
     assert_eq!(members(south), serde_json::json!(["private", "secret"]));
-    assert_eq!(digest(south, "db"), last);
+    let copies = run(south, "volume list");
+    let names = copies
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|one| one["info"]["name"].as_str().unwrap());
+    let copies = Vec::from_iter(names.filter(|name| name.contains(".left-")));
+    assert!(matches!(copies[..], [db, _] if db.starts_with("db.") && digest(south, db) == last));
+
+    // A volume that returns from the trash joins again under its name.
+    run(north, "trash restore db");
+    write(north, "db", &[3], 3);
+    expect_refusal(north, "replication demote shop", 4, "no replica yet");
+    run(south, sync);
+    // A volume that the credential hides is not taken for deleted.
+    run(north, "credential set south --volume db");
+    expect_refusal(south, sync, 4, "credential");
+    assert_eq!(members(south), serde_json::json!(["private", "secret", "db"]));
+    run(north, "credential set south -l app");
+    run(south, sync);
+    let last = digest(north, "db");
 
     run(north, "replication demote shop");
     run(south, "replication promote shop");
@@ -632,13 +653,14 @@ fn a_group_follows_its_selector_through_a_failover() {
             )
         )
     );
-    for former in ["db", "taken"] {
-        run(south, &format!("volume set {former} --unlabel app"));
-    }
+    assert_eq!(digest(south, "db"), last);
     run(south, "volume create new --size 1MiB --label app=shop");
     run(north, sync);
     run(north, sync);
-    assert_eq!(members(north), serde_json::json!(["private", "secret", "new"]));
+    assert_eq!(
+        members(north),
+        serde_json::json!(["private", "db", "secret", "new"])
+    );
 }
 
 #[test]

@@ -108,6 +108,13 @@ pub enum ReplicationCommand {
         volumes: BTreeSet<VolumeId>,
     },
 
+    /// The runner takes replicas out whose sources the group's selector no longer selects. Unlike [`Self::Remove`], this takes
+    /// their names and the selector's labels, so that an old copy cannot pass for its source. Level 9.
+    SetAside {
+        group: String,
+        volumes: BTreeSet<VolumeId>,
+    },
+
     /// The leader chooses the runner of a peer.
     Assign { peer: String, runner: Option<NodeId> },
 
@@ -175,6 +182,7 @@ impl ReplicationCommand {
             | Self::Take {
                 selector: Some(_), ..
             }
+            | Self::SetAside { .. }
             | Self::Report {
                 outcome: Outcome::Uncovered(_),
                 ..

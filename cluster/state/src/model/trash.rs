@@ -9,9 +9,9 @@ use super::kind::{Kind, Operation};
 use super::record::Services;
 use crate::command::Reply;
 use crate::command::services::ServiceCommand;
-use crate::map::ClusterMap;
 use crate::map::schedules::format_interval;
 use crate::map::services::Trashed;
+use crate::map::{ClusterMap, Volume};
 use crate::names;
 use crate::refusal::{Refusal, invalid};
 use crate::state::ClusterState;
@@ -20,6 +20,19 @@ const PERIOD_SECONDS_MAX: u64 = 366 * 86_400;
 
 /// Bytes of a name that are kept before the suffix.
 const STEM_BYTES: usize = 80;
+
+impl ClusterMap {
+    /// Returns a free name for a volume that gives its name up. The new name says the `reason`.
+    pub(crate) fn name_aside(&self, volume: &Volume, reason: &str) -> String {
+        let stem = volume.name.get(..STEM_BYTES).unwrap_or(&volume.name);
+        let mut names = (1_u32..).map(|attempt| match attempt {
+            1 => format!("{stem}.{reason}-{}", volume.id.0),
+            _ => format!("{stem}.{reason}-{}-{attempt}", volume.id.0),
+        });
+        let name = names.find(|name| self.volume_named(name).is_none());
+        name.expect("there are fewer volumes than names")
+    }
+}
 
 impl Services {
     /// Returns what is known of the deletion of a volume in the trash.
@@ -72,19 +85,11 @@ impl ClusterState {
             .pools
             .get(&volume.pool)
             .map_or(0, |pool| pool.trash_seconds);
-        let stem = volume.name.get(..STEM_BYTES).unwrap_or(&volume.name);
-        let mut names = (1_u32..).map(|attempt| match attempt {
-            1 => format!("{stem}.deleted-{}", id.0),
-            _ => format!("{stem}.deleted-{}-{attempt}", id.0),
-        });
-        let name = names.find(|name| self.map.volume_named(name).is_none());
+        let name = self.map.name_aside(volume, "deleted");
         self.abort_snapshots_of(id);
         let volume = self.volume_mut(id)?;
         volume.services.trashed = Some(Trashed {
-            name: std::mem::replace(
-                &mut volume.name,
-                name.expect("there are fewer volumes than names"),
-            ),
+            name: std::mem::replace(&mut volume.name, name),
             at,
             until: at.saturating_add(period),
             uptime: None,

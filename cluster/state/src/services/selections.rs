@@ -112,7 +112,10 @@ impl Services {
 impl ClusterState {
     pub(super) fn change_labels(&mut self, command: LabelCommand) -> Result<Reply, Refusal> {
         let has_changed = match command {
-            LabelCommand::Change { volume, changes } => self.set_labels(volume, &changes)?,
+            LabelCommand::Change { volume, changes } => {
+                self.volume(volume)?.check_replica_stays_selected(&changes)?;
+                self.set_labels(volume, &changes)?
+            }
             LabelCommand::SetSnapshots {
                 selector,
                 every_seconds,

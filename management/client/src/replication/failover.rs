@@ -15,6 +15,7 @@ use weft_state::scope::Listing;
 use weft_state::services::replication::{Group, PointId, ReplicationCommand};
 use weft_state::{ClusterMap, Feature};
 
+use super::selection::with_selected;
 use super::{RecoveryPoint, ReplicationInfo, counterparts, group_named, scope_of_group};
 use crate::{Client, Error, Result, format_bytes, unix_now, validate};
 
@@ -255,7 +256,7 @@ impl Client {
             .as_ref()
             .ok_or_else(|| with_force(lacks_peer()))?;
         let site = self
-            .peer_site(map, peer, &counterparts(&group))
+            .peer_site(map, peer, &with_selected(&group))
             .await
             .map_err(|error| with_force(error.message().to_owned()))?;
         let pairing = group.pair_with(map, &site).map_err(with_force)?;

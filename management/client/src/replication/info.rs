@@ -68,6 +68,8 @@ pub struct ReplicationInfo {
     pub volumes: Vec<String>,
     /// Those of the volumes that have joined the group lately, and are not part of its recovery point yet.
     pub joining: Vec<String>,
+    /// Why a volume that the group's selector selects has no replica.
+    pub uncovered: Option<String>,
     /// The labels that the group follows.
     pub selector: Option<String>,
     /// `primary` or `replica`.
@@ -151,6 +153,7 @@ impl ReplicationInfo {
                 .filter(|member| member.is_joining())
                 .map(|member| member.name.clone())
                 .collect(),
+            uncovered: group.record.uncovered.clone(),
             selector: plan.selector.as_ref().map(ToString::to_string),
             role: if group.is_primary() { "primary" } else { "replica" },
             state: ReplicationState::of(group, problem.is_some()),

@@ -6,8 +6,21 @@ use weft_state::scope::Listing;
 use weft_state::services::replication::{Group, Outcome, ReplicationCommand, Site};
 use weft_state::{ClusterMap, Scope};
 
-use super::replica_of;
+use super::{counterparts, replica_of};
 use crate::{Client, Error, ErrorKind, Result, VolumeOptions};
+
+/// Chooses the other site's volumes that belong to the members of `group`, or that its selector selects.
+pub(super) fn with_selected(group: &Group<'_>) -> Scope {
+    let listing = group
+        .plan()
+        .selector
+        .clone()
+        .map(|selector| Listing::Volumes(Some(selector)));
+    Scope {
+        page: listing.and_then(|listing| Scope::of_list(listing).page),
+        ..counterparts(group)
+    }
+}
 
 impl Client {
     /// Adds a replica for each volume of `peer` that the selector of the replication `name` newly selects, and takes the members
@@ -15,48 +28,72 @@ impl Client {
     pub async fn follow_selector(&self, name: &str, peer: &Client) -> Result<()> {
         let mut scope = Scope::of_replication(name);
         let map = self.map_of(&scope).await?;
-        let group = map.replication_group(name);
-        let Some(selector) = group.and_then(|group| group.plan().selector.clone()) else {
+        let Some(group) = map.replication_group(name) else {
             return Ok(());
         };
-        let selected = Scope::of_list(Listing::Volumes(Some(selector.clone())));
-        let site = peer.site(Some(&selected)).await;
-        let site =
-            site.map_err(|error| Error::new(error.kind(), message!("the other site: {}", error.message())))?;
-        scope.uuids.extend(site.selected(&selector).map(Volume::lineage));
+        let Some(selector) = &group.plan().selector else {
+            return Ok(());
+        };
+        let selected = with_selected(&group);
+        let of_peer = |error: &Error| message!("the other site: {}", error.message());
+        let site = match peer.site(Some(&selected)).await {
+            Ok(site) => site,
+            // The members that the credential covers go on.
+            Err(error) if error.is_denial() => {
+                return self.record_uncovered(name, Some(of_peer(&error))).await;
+            }
+            Err(error) => return Err(Error::new(error.kind(), of_peer(&error))),
+        };
+        scope.uuids.extend(site.selected(selector).map(Volume::lineage));
 
+        // This frees the names for the arrivals.
+        self.set_departures_aside(name, &site).await?;
         let map = self.map_of(&scope).await?;
         let Some(group) = map.replication_group(name) else {
             return Ok(());
         };
-        if let Some(arrivals) = group.arrivals(&map, &site) {
-            let mut uncovered = None;
-            for source in arrivals {
-                match self.add_to_group(&map, &group, &site, source).await {
-                    Err(error) if error.kind() == ErrorKind::Unreachable => return Err(error),
-                    Err(error) => uncovered = uncovered.or(Some(lacks_replica(source, &error))),
-                    Ok(()) => {}
-                }
-            }
-            let outcome = Outcome::Uncovered(uncovered);
-            if !group.has_recorded(0, &outcome) {
-                let group = name.to_owned();
-                self.propose_replication(ReplicationCommand::Report {
-                    group,
-                    request: 0,
-                    outcome,
-                })
-                .await?;
+        let Some(arrivals) = group.arrivals(&map, &site) else {
+            return Ok(());
+        };
+        let mut uncovered = None;
+        for source in &arrivals {
+            match self.add_to_group(&map, &group, &site, source).await {
+                Err(error) if error.kind() == ErrorKind::Unreachable => return Err(error),
+                Err(error) => uncovered = uncovered.or(Some(lacks_replica(source, &error))),
+                Ok(()) => {}
             }
         }
-        let map = self.map_of(&scope).await?;
-        match map
-            .replication_group(name)
-            .and_then(|group| group.departures(&map, &site))
-        {
+        if !arrivals.is_empty() {
+            // The last members have had to stay until now.
+            self.set_departures_aside(name, &site).await?;
+        }
+        self.record_uncovered(name, uncovered).await
+    }
+
+    async fn set_departures_aside(&self, name: &str, site: &Site) -> Result<()> {
+        let map = self.map_of(&Scope::of_replication(name)).await?;
+        let group = map.replication_group(name);
+        match group.and_then(|group| group.departures(&map, site)) {
             Some(departures) => self.propose_replication(departures).await,
             None => Ok(()),
         }
+    }
+
+    async fn record_uncovered(&self, name: &str, uncovered: Option<Message>) -> Result<()> {
+        let map = self.map_of(&Scope::of_replication(name)).await?;
+        let outcome = Outcome::Uncovered(uncovered);
+        if map
+            .replication_group(name)
+            .is_none_or(|group| group.has_recorded(0, &outcome))
+        {
+            return Ok(());
+        }
+        let report = ReplicationCommand::Report {
+            group: name.to_owned(),
+            request: 0,
+            outcome,
+        };
+        self.propose_replication(report).await
     }
 
     /// The new replica is stored like the group's oldest replica, and never with less parity than its source.
@@ -68,7 +105,14 @@ impl Client {
         source: &Volume,
     ) -> Result<()> {
         map.check_source(site, source).map_err(Error::refused)?;
-        if let Some(record) = &source.services.replication {
+        let is_paired = |volume: &&Volume| group.members.iter().any(|own| own.lineage() == volume.lineage());
+        // A volume that returns from the trash is still in the group at its site.
+        let is_returning = site
+            .volumes
+            .iter()
+            .filter(is_paired)
+            .any(|other| source.is_grouped_with(other));
+        if let Some(record) = source.services.replication.as_ref().filter(|_| !is_returning) {
             return Err(Error::refused(message!(
                 "run `weft replication delete {} --volume {}` at the other site",
                 record.group,

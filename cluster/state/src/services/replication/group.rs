@@ -330,6 +330,8 @@ impl<'a> Group<'a> {
         let name = &member.name;
         let command = if member.has_unchecked_points() {
             message!("delete it with `weft volume delete {name} --force`")
+        } else if let Some(selector) = self.plan().selector.as_ref().filter(|_| self.is_primary()) {
+            message!("take it out by removing its labels {selector}")
         } else {
             message!(
                 "take it out with `weft replication delete {} --volume {name} --force`",

@@ -42,6 +42,17 @@ impl Volume {
             .map_or(self.uuid, |record| record.lineage)
     }
 
+    /// Whether this volume and `other`, which is of the same site, are in one replication.
+    #[must_use]
+    pub fn is_grouped_with(&self, other: &Self) -> bool {
+        let records = self
+            .services
+            .replication
+            .as_ref()
+            .zip(other.services.replication.as_ref());
+        records.is_some_and(|(own, other)| own.group == other.group)
+    }
+
     /// Returns the volume without its hosts, its keys and the snapshots that are no points.
     fn as_seen_by_second_site(&self) -> Self {
         Self {
@@ -149,6 +160,8 @@ pub struct Pairing<'a> {
     pub group: Group<'a>,
     /// One pair for each member.
     pub pairs: Vec<Pair<'a>>,
+    /// A volume that the other site has in the group, and this site lacks.
+    unpaired: Option<&'a Volume>,
     own_cluster: ClusterId,
     own_level: Level,
     site_level: Level,
@@ -207,8 +220,15 @@ impl<'a> Group<'a> {
                 lost_points: lost.map(|(point, ..)| point).collect(),
             })
         };
+        let pairs: Vec<Pair<'a>> = self.members.iter().map(pair).collect::<Result<_, _>>()?;
+        let is_unpaired = |volume: &&Volume| {
+            pairs.iter().any(|pair| volume.is_grouped_with(pair.source))
+                && pairs.iter().all(|pair| pair.source.id != volume.id)
+        };
+        let unpaired = site.volumes.iter().find(is_unpaired);
         Ok(Pairing {
-            pairs: self.members.iter().map(pair).collect::<Result<_, _>>()?,
+            unpaired: unpaired.filter(|_| self.plan().selector.is_some()),
+            pairs,
             group: self.clone(),
             own_cluster,
             own_level: map.level,
@@ -581,6 +601,17 @@ impl Pairing<'_> {
             Step::Report(outcome) => outcome == Outcome::Final(*point),
             Step::Take => false,
         };
+        if let Some(volume) = self.unpaired
+            && let Some(record) = &volume.services.replication
+            && self.final_point().is_some()
+        {
+            return Err(message!(
+                "the other site has demoted {0}, which has no replica here; leave it behind with `weft replication delete {1} \
+                 --volume {0} --force` there, or promote that site again with --force and let it join",
+                volume.name,
+                record.group
+            ));
+        }
         match self.final_point() {
             Some(point) if is_followed(&point) => Ok(point),
             _ if self.group.yielded().is_some() => Err(self.group.may_have_a_successor()),

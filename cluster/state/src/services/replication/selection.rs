@@ -8,10 +8,11 @@ use weft_proto::id::VolumeId;
 use super::group::Group;
 use super::pairing::Site;
 use crate::command::replication::ReplicationCommand;
-use crate::labels::{Labels, Selector};
+use crate::labels::{self, LabelChanges, Labels, Selector};
 use crate::map::Volume;
 use crate::map::replication::{Replica, Replication};
 use crate::model::Operation;
+use crate::refusal::conflict;
 use crate::{ClusterMap, ClusterState, Refusal};
 
 impl Volume {
@@ -19,6 +20,23 @@ impl Volume {
     #[must_use]
     pub fn is_joining(&self) -> bool {
         self.services.replica().is_some_and(|replica| replica.is_joining)
+    }
+
+    /// Refuses `changes` that would hide a replica from the other site, which takes a volume that it does not see for deleted.
+    pub(crate) fn check_replica_stays_selected(&self, changes: &LabelChanges) -> Result<(), Refusal> {
+        let former = &self.services.labels;
+        if let Some(record) = &self.services.replication
+            && let Some(selector) = &record.plan.selector
+            && record.replica.is_some()
+            && selector.matches(former)
+            && !selector.matches(&labels::changed(former, changes))
+        {
+            return Err(conflict(format!(
+                "volume {} is a replica in {}, which follows the labels {selector}; change its labels where it is the primary",
+                self.name, record.group
+            )));
+        }
+        Ok(())
     }
 }
 
@@ -65,7 +83,8 @@ impl<'a> Group<'a> {
     }
 
     /// Returns each member with its source, unless the member has lost its source. Returns `None` if the group must not change:
-    /// a site that is in doubt may lack volumes which it should have.
+    /// a site that is in doubt, or that only follows, may lack volumes which it should have. `site` must have all volumes that
+    /// the selector selects.
     fn sources_at<'s>(
         &self,
         map: &ClusterMap,
@@ -73,13 +92,20 @@ impl<'a> Group<'a> {
     ) -> Option<Vec<(&'a Volume, Option<&'s Volume>)>> {
         let selector = self.plan().selector.as_ref()?;
         let own_cluster = map.cluster.as_ref()?.id;
-        let is_selected = |source: &&Volume| selector.matches(&source.services.labels);
-        let source_of = |own: &&'a Volume| (*own, site.counterpart_of(own, own_cluster).filter(is_selected));
+        let is_member = |source: &&Volume| {
+            source.services.replication.is_some() || selector.matches(&source.services.labels)
+        };
+        let source_of = |own: &&'a Volume| (*own, site.counterpart_of(own, own_cluster).filter(is_member));
+        let sources = Vec::from_iter(self.members.iter().map(source_of));
+        let mut replicas = sources
+            .iter()
+            .filter_map(|(_, source)| (*source)?.services.replica());
+        let only_follows = replicas.any(|replica| replica.yielded.is_none());
         let is_in_doubt = site
             .selected(selector)
             .any(|source| source.services.is_in_doubt());
-        (self.is_replica() && site.cluster == self.record.partner && !is_in_doubt)
-            .then(|| self.members.iter().map(source_of).collect())
+        (self.is_replica() && site.cluster == self.record.partner && !is_in_doubt && !only_follows)
+            .then_some(sources)
     }
 
     /// Returns the command with which the members leave whose sources are deleted or no longer selected. The last members stay,
@@ -89,7 +115,7 @@ impl<'a> Group<'a> {
         let sources = self.sources_at(map, site)?;
         let gone = sources.iter().filter(|(_, source)| source.is_none());
         let volumes = BTreeSet::from_iter(gone.map(|(own, _)| own.id));
-        (!volumes.is_empty() && volumes.len() < sources.len()).then(|| ReplicationCommand::Remove {
+        (!volumes.is_empty() && volumes.len() < sources.len()).then(|| ReplicationCommand::SetAside {
             group: self.name().to_owned(),
             volumes,
         })
@@ -115,9 +141,18 @@ impl<'a> Group<'a> {
     #[must_use]
     pub fn unreplicated(&self, map: &ClusterMap) -> Option<Message> {
         let selector = self.plan().selector.as_ref()?;
-        let volume = map.volumes_for(Operation::Use).find(|volume| {
+        let points = self.members.iter().flat_map(|member| member.services.points());
+        let newest = points.max_by_key(|(.., snapshot)| snapshot.created_at);
+        // The other site no longer asks for a member that was in the trash during a cycle.
+        let is_forgotten =
+            |member: &&Volume| newest.is_some_and(|(point, ..)| !member.services.has_point(point));
+        let mut usable = map.volumes_for(Operation::Use);
+        let is_new = |volume: &&Volume| {
             volume.services.replication.is_none() && selector.matches(&volume.services.labels)
-        })?;
+        };
+        let volume = usable
+            .find(is_new)
+            .or_else(|| self.members.iter().copied().find(is_forgotten))?;
         Some(message!(
             "volume {} has the labels {selector}, and no replica yet; run `weft replication sync {} --wait` at the other site, \
              or change the volume's labels",
@@ -128,6 +163,45 @@ impl<'a> Group<'a> {
 }
 
 impl ClusterState {
+    pub(super) fn set_aside(&mut self, name: &str, volumes: &BTreeSet<VolumeId>) -> Result<bool, Refusal> {
+        let group = self.map.known_group(name)?;
+        let keys = group.plan().selector.iter().flat_map(Selector::required_keys);
+        let changes = LabelChanges::from_iter(keys.map(|key| (key.clone(), None)));
+        let leaving = BTreeSet::from_iter(group.ids().into_iter().filter(|id| volumes.contains(id)));
+        let has_changed = self.end_replication(name, &leaving)?;
+        for id in leaving {
+            // A replica without a point has been deleted.
+            let Ok(volume) = self.volume(id) else { continue };
+            let aside = self.map.name_aside(volume, "left");
+            self.volume_mut(id)?.name = aside;
+            self.set_labels(id, &changes)?;
+        }
+        Ok(has_changed)
+    }
+
+    /// Refuses to take some primaries out of a group whose selector would bring them back.
+    pub(super) fn check_none_rejoins(&self, name: &str, volumes: &BTreeSet<VolumeId>) -> Result<(), Refusal> {
+        let Some(group) = self.map.replication_group(name).filter(Group::is_primary) else {
+            return Ok(());
+        };
+        let (leaving, staying): (Vec<&Volume>, Vec<&Volume>) = group
+            .members
+            .iter()
+            .partition(|member| volumes.contains(&member.id));
+        if let Some(selector) = &group.plan().selector
+            && let Some(member) = leaving
+                .iter()
+                .find(|member| selector.matches(&member.services.labels))
+            && !staying.is_empty()
+        {
+            return Err(conflict(format!(
+                "volume {} has the labels {selector}, and would join {name} again; change its labels, which takes it out at both sites",
+                member.name
+            )));
+        }
+        Ok(())
+    }
+
     /// Takes a primary out of its group if the group's selector has selected its `former` labels, and does not select its present ones.
     pub(crate) fn leave_if_unselected(&mut self, id: VolumeId, former: &Labels) -> Result<(), Refusal> {
         let volume = self.volume(id)?;

@@ -9,7 +9,8 @@ use crate::command::NewVolume;
 use crate::command::recovery::Doubt;
 use crate::command::replication::{NewReplica, PlanChange, ReplicationCommand as C};
 use crate::command::security::Replicable;
-use crate::command::services::ServiceCommand;
+use crate::command::services::{LabelCommand, ServiceCommand};
+use crate::labels::{Labels, Selector};
 use crate::map::replication::PointId;
 use crate::model::{Kind, Operation};
 use crate::tests::new_volume;
@@ -209,8 +210,73 @@ fn a_volume_that_loses_its_label_leaves_at_both_sites_and_its_replica_keeps_the_
     sites.settle();
     assert!(sites.sites[B].is_usable(1));
     assert_eq!(sites.sites[B].contents(), contents);
+    let copy = sites.sites[B].volume(1);
+    assert!(
+        copy.name.contains(".left-") && copy.services.labels.is_empty(),
+        "{copy:?}"
+    );
     label(&mut sites, kept, "other");
     assert_eq!(departures(&sites), None, "the last member stays");
+}
+
+#[test]
+fn only_the_labels_of_a_primary_take_a_member_out() {
+    let mut sites = following();
+    let unlabel = |volume| {
+        let changes = [("app".to_owned(), None)].into();
+        Command::from(LabelCommand::Change { volume, changes })
+    };
+    let [primary, replica] = [A, B].map(|site| sites.sites[site].ids[1]);
+    sites.sites[B]
+        .cluster
+        .refuses(unlabel(replica), "where it is the primary");
+    let group = sites.sites[A].group().name().to_owned();
+    let volumes = [primary].into();
+    sites.sites[A].refuses(C::Remove { group, volumes }, "would join");
+    sites.demote(A);
+    sites.sites[A]
+        .cluster
+        .refuses(unlabel(primary), "where it is the primary");
+}
+
+#[test]
+fn a_planned_failover_leaves_no_member_behind() {
+    let mut sites = following();
+    let group = "g".into();
+    let volumes = [sites.sites[B].ids[1]].into();
+    sites.sites[B]
+        .cluster
+        .accept(C::SetAside { group, volumes }.into());
+    sites.demote(A);
+    sites.settle();
+    let refusal = sites.with_pairing(B, |pairing| pairing.planned_promotion().unwrap_err());
+    assert_says!(refusal, "has no replica here");
+    let [first, second] = [A, B].map(|site| sites.sites[site].map());
+    let follower = second.as_site().unwrap();
+    assert_eq!(sites.sites[A].group().departures(first, &follower), None);
+}
+
+#[test]
+fn a_selector_includes_exactly_the_selectors_that_select_no_more() {
+    let selectors = ["a", "!a", "a=1", "a=2", "a!=1", "a!=2", "b", "a=1,b", "a,!b"];
+    let selectors = selectors.map(|text| text.parse::<Selector>().unwrap());
+    let mut all = Vec::new();
+    for first in [None, Some("1"), Some("2"), Some("3")] {
+        for second in [None, Some("1")] {
+            let pairs = [("a", first), ("b", second)].into_iter();
+            all.push(Labels::from_iter(
+                pairs.filter_map(|(key, value)| Some((key.to_owned(), value?.to_owned()))),
+            ));
+        }
+    }
+    for wide in &selectors {
+        for narrow in &selectors {
+            let expected = all
+                .iter()
+                .all(|labels| wide.matches(labels) || !narrow.matches(labels));
+            assert_eq!(wide.includes(narrow), expected, "{wide} and {narrow}");
+        }
+    }
 }
 
 #[test]
