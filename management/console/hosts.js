@@ -5,6 +5,7 @@ import { ask, checkbox, confirmLoss, field, input, tell } from "./dialogs.js";
 import { badge, button, h, joined, paragraph, prose, section } from "./dom.js";
 import { parseList, plural } from "./format.js";
 import { listing } from "./listing.js";
+import { callOn } from "./snapshots.js";
 
 /** @typedef {import("./api.js").Volume} Volume */
 
@@ -20,7 +21,8 @@ function showConnection({ name }, host) {
 }
 
 /** @param {Volume} volume */
-function attach({ name }) {
+function attach(volume) {
+  const { name } = volume;
   const fields = [
     field("Host NQN", input("host"), "On Linux it is in /etc/nvme/hostnqn."),
     field("Host addresses", input("from", { required: false }), "Only for a kernel without NVMe authentication, such as Debian 12's. Otherwise the host gets a secret."),
@@ -28,14 +30,15 @@ function attach({ name }) {
   ];
   ask(`Attach ${name} to a host`, fields, "Attach", async (value) => {
     const request = { host: value("host"), from: parseList(value("from")), shared: Boolean(value("shared")) };
-    showCommands(`Volume ${name} is attached`, await call("POST", path`/volumes/${name}/hosts`, request));
+    showCommands(`Volume ${name} is attached`, await callOn(volume, "POST", "/hosts", request));
   });
 }
 
 /** @param {Volume} volume @param {string} host */
-function detach({ name }, host) {
+function detach(volume, host) {
+  const { name } = volume;
   const warning = paragraph(`Its connections are closed, and its I/O fails. Unmount the volume on ${host} first.`);
-  confirmLoss(`Detach ${name}`, [warning], "", "Detach", () => call("DELETE", path`/volumes/${name}/hosts/${host}`));
+  confirmLoss(`Detach ${name}`, [warning], "", "Detach", () => callOn(volume, "DELETE", path`/hosts/${host}`));
 }
 
 /** @param {Volume} volume @param {boolean} mayChange */

@@ -1,9 +1,9 @@
 // The labels of volumes.
 
 import { href } from "./address.js";
-import { call, path } from "./api.js";
 import { ask, field, input } from "./dialogs.js";
 import { button, h, joined, muted, section } from "./dom.js";
+import { callOn } from "./snapshots.js";
 
 /** @typedef {import("./api.js").Volume} Volume */
 
@@ -48,7 +48,7 @@ function change(volume) {
     const wanted = parseLabels(value("labels"));
     const removed = Object.keys(volume.labels).filter((key) => !Object.hasOwn(wanted, key)).map((key) => [key, null]);
     const changed = Object.entries(wanted).filter(([key, text]) => volume.labels[key] !== text);
-    return call("PATCH", path`/volumes/${volume.name}`, { labels: Object.fromEntries([...removed, ...changed]) });
+    return callOn(volume, "PATCH", "", { labels: Object.fromEntries([...removed, ...changed]) });
   });
 }
 

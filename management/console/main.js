@@ -191,14 +191,18 @@ async function poll() {
   clearTimeout(timer);
   const own = ++latest;
   // Without a leader each status takes long, and what the agents know stays on the page as long as this agent replies.
-  let isLeaderless = false;
-  const silence = setTimeout(() => own === latest && !isLeaderless && showWithoutStatus("This agent does not reply, or waits for the leader."), SILENCE_MS);
+  let probes;
+  let heardAt = performance.now();
+  const silence = setInterval(() => {
+    if (own === latest && performance.now() - heardAt >= SILENCE_MS) showWithoutStatus("This agent does not reply, or waits for the leader.");
+  }, SILENCE_MS / 8);
   try {
     /** @type {Caller} */
     const caller = await call("GET", "/caller");
     if (own !== latest) return;
     showCaller(caller);
-    isLeaderless = standIn !== undefined && standIn !== unknownHealth;
+    const probe = () => call("GET", "/caller").then(() => (heardAt = performance.now()), () => undefined);
+    if (standIn !== undefined && standIn !== unknownHealth) probes = setInterval(probe, SILENCE_MS / 4);
     /** @type {Status} */
     const status = await call("GET", "/status");
     if (own !== latest) return;
@@ -214,7 +218,8 @@ async function poll() {
     if (status === 401) return showSignIn(messageOf(error));
     showWithoutStatus(messageOf(error), health);
   } finally {
-    clearTimeout(silence);
+    clearInterval(silence);
+    clearInterval(probes);
   }
   // A hidden page asks nothing, so its session ends.
   if (!document.hidden) timer = setTimeout(poll, INTERVAL_MS);

@@ -1,27 +1,29 @@
 // The actions that change where and how a volume's data is stored.
 
-import { call, list, path } from "./api.js";
+import { list, path } from "./api.js";
 import { ask, askWithConsent, field, input, select } from "./dialogs.js";
 import { button, paragraph } from "./dom.js";
 import { poolField } from "./fields.js";
-import { readAgain } from "./snapshots.js";
+import { callOn, readAgain } from "./snapshots.js";
 import { start } from "./tasks.js";
 
 /** @typedef {import("./api.js").Volume} Volume */
 
 /** @param {Volume} volume */
-async function moveOwner({ name, owner }) {
+async function moveOwner(volume) {
+  const { name, owner } = volume;
   /** @type {import("./api.js").Server[]} */
   const nodes = await list("/nodes").catch(() => []);
   /** @type {[string, string][]} */
   const choices = nodes.filter((node) => node.state === "up" && !node.witness).map((node) => [node.name, node.name]);
   ask(`Move ${name} to another owner`, [field("Node", select("node", choices, owner ?? ""), "No data is copied. The volume stays there until you unpin it.")], "Move",
-    (value) => call("POST", path`/volumes/${name}/move`, { node: value("node") }));
+    (value) => callOn(volume, "POST", "/move", { node: value("node") }));
 }
 
 /** @param {Volume} volume */
-function unpin({ name, pinned_to }) {
-  ask(`Unpin ${name} from node ${pinned_to}`, [paragraph("The cluster chooses its owner again.")], "Unpin", () => call("POST", path`/volumes/${name}/unpin`));
+function unpin(volume) {
+  const { name, pinned_to } = volume;
+  ask(`Unpin ${name} from node ${pinned_to}`, [paragraph("The cluster chooses its owner again.")], "Unpin", () => callOn(volume, "POST", "/unpin"));
 }
 
 /** @param {Volume} volume @param {import("./api.js").Status} status */
@@ -36,9 +38,10 @@ function movePool(volume, status) {
 }
 
 /** @param {Volume} volume */
-function cancelMove({ name, moving_from }) {
+function cancelMove(volume) {
+  const { name, moving_from } = volume;
   askWithConsent(`Cancel the move of ${name}`, [paragraph(`The data returns to pool ${moving_from}.`)], "Move back",
-    (_, consent) => call("DELETE", path`/volumes/${name}/pool-move?allow_less_protection=${String(Boolean(consent.allow_less_protection))}`));
+    (_, consent) => callOn(volume, "DELETE", path`/pool-move?allow_less_protection=${String(Boolean(consent.allow_less_protection))}`));
 }
 
 /** @param {Volume} volume */
@@ -52,8 +55,9 @@ function reencode(volume) {
 }
 
 /** @param {Volume} volume @param {string} verb @param {string} note */
-function workButton({ name }, verb, note) {
-  return button(verb, () => ask(`${verb} ${name}`, [paragraph(note)], verb, () => start(`${verb} ${name}`, path`/volumes/${name}/${verb.toLowerCase()}`)));
+function workButton(volume, verb, note) {
+  const { name } = volume;
+  return button(verb, () => ask(`${verb} ${name}`, [paragraph(note)], verb, () => readAgain(volume).then(() => start(`${verb} ${name}`, path`/volumes/${name}/${verb.toLowerCase()}`))));
 }
 
 /** @param {Volume} volume */

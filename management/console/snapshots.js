@@ -19,17 +19,24 @@ export async function readAgain({ name, uuid }) {
   return now;
 }
 
+/** Like `call`, at `rest` below the path of a volume that still has its name. @param {Volume} volume @param {string} method @param {string} rest @param {object} [body] */
+export async function callOn(volume, method, rest, body) {
+  await readAgain(volume);
+  return call(method, path`/volumes/${volume.name}` + rest, body);
+}
+
 /** @param {Volume} volume */
-function take({ name }) {
+function take(volume) {
+  const { name } = volume;
   ask(`Take a snapshot of ${name}`, [field("Name", input("name"), NAME_HELP)], "Take snapshot",
-    (value) => createNew("snapshot", path`/volumes/${name}/snapshots`, { name: value("name") }));
+    (value) => readAgain(volume).then(() => createNew("snapshot", path`/volumes/${name}/snapshots`, { name: value("name") })));
 }
 
 /** @param {Volume} volume @param {Snapshot} snapshot */
 function clone(volume, snapshot) {
   const reference = `${volume.name}@${snapshot.name}`;
   ask(`Clone ${reference}`, [field("Name of the new volume", input("name"), NAME_HELP)], "Clone",
-    (value) => createNew("volume", "/volumes", { name: value("name"), clone_of: reference }));
+    (value) => readAgain(volume).then(() => createNew("volume", "/volumes", { name: value("name"), clone_of: reference })));
 }
 
 /** @param {Volume} volume @param {Snapshot} snapshot */
@@ -39,8 +46,7 @@ function revert(volume, snapshot) {
     volume.allowed_hosts.length > 0 && paragraph("Its hosts must be detached first."),
   ];
   confirmLoss(`Revert ${volume.name} to ${snapshot.name}`, body, volume.name, "Revert", async () => {
-    await readAgain(volume);
-    await call("POST", path`/volumes/${volume.name}/snapshots/${snapshot.name}/revert`);
+    await callOn(volume, "POST", path`/snapshots/${snapshot.name}/revert`);
     tell(`Volume ${volume.name} is reverted`, paragraph(`It has the contents of ${snapshot.name}.`));
   });
 }
@@ -48,21 +54,20 @@ function revert(volume, snapshot) {
 /** @param {Volume} volume @param {Snapshot} snapshot */
 function remove(volume, snapshot) {
   confirmLoss(`Delete ${volume.name}@${snapshot.name}`, [paragraph("This cannot be undone.")], "", "Delete", async () => {
-    await readAgain(volume);
-    await call("DELETE", path`/volumes/${volume.name}/snapshots/${snapshot.name}`);
+    await callOn(volume, "DELETE", path`/snapshots/${snapshot.name}`);
   });
 }
 
 /** @param {Volume} volume @param {Snapshot} snapshot */
 function hold(volume, snapshot) {
   ask(`Hold ${volume.name}@${snapshot.name}`, [field("Name of the hold", input("name"), "Nothing deletes the snapshot until the hold is released.")], "Hold",
-    (value) => call("POST", path`/volumes/${volume.name}/snapshots/${snapshot.name}/holds`, { name: value("name") }));
+    (value) => callOn(volume, "POST", path`/snapshots/${snapshot.name}/holds`, { name: value("name") }));
 }
 
 /** @param {Volume} volume @param {Snapshot} snapshot */
 function release(volume, snapshot) {
   ask(`Release ${volume.name}@${snapshot.name}`, [field("Hold", select("hold", snapshot.holds.map((name) => [name, name])))], "Release",
-    (value) => call("DELETE", path`/volumes/${volume.name}/snapshots/${snapshot.name}/holds/${value("hold")}`));
+    (value) => callOn(volume, "DELETE", path`/snapshots/${snapshot.name}/holds/${value("hold")}`));
 }
 
 /** @param {Volume} volume @param {Snapshot[]} snapshots @param {import("./api.js").Caller} caller */

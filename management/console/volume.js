@@ -15,15 +15,16 @@ import { link } from "./links.js";
 import { ownerButtons, protectionButtons } from "./placement.js";
 import { allowed, mayAdminister } from "./roles.js";
 import { snapshotSchedules } from "./snapshot-schedules.js";
-import { readAgain, snapshotsCard } from "./snapshots.js";
+import { callOn, readAgain, snapshotsCard } from "./snapshots.js";
 import { stateBadge } from "./volumes.js";
 
 /** @typedef {import("./api.js").Volume} Volume @typedef {import("./api.js").Snapshot} Snapshot */
 
 /** @param {Volume} volume */
-function grow({ name, size_bytes }) {
+function grow(volume) {
+  const { name, size_bytes } = volume;
   const size = field("New size", input("size"), `It has ${bytes(size_bytes)}, and cannot shrink.`);
-  ask(`Grow ${name}`, [size], "Grow", (value) => call("PATCH", path`/volumes/${name}`, { size_bytes: parseSize(value("size")) }));
+  ask(`Grow ${name}`, [size], "Grow", (value) => callOn(volume, "PATCH", "", { size_bytes: parseSize(value("size")) }));
 }
 
 /** @param {Volume} volume @param {Snapshot[]} snapshots @param {import("./api.js").Pool} pool */
@@ -53,29 +54,30 @@ function remove(volume, snapshots, pool) {
 function rename(volume) {
   const name = field("New name", input("name", { required: true, value: volume.name }), `Hosts keep their connections. ${NAME_HELP}`);
   ask(`Rename ${volume.name}`, [name], "Rename", async (value) => {
-    await readAgain(volume);
-    await call("PATCH", path`/volumes/${volume.name}`, { name: value("name") });
+    await callOn(volume, "PATCH", "", { name: value("name") });
     location.hash = href("volumes", value("name"));
   });
 }
 
 /** @param {Volume} volume */
-function changeStorage({ name, guarantee, compression, room }) {
+function changeStorage(volume) {
+  const { name, guarantee, compression, room } = volume;
   edit(`Storage of ${name}`, "Another codec applies to later writes.", [
     { name: "guarantee", label: "Space", value: guarantee ? "on" : "", choices: [["", "Thin"], ["on", "Guaranteed"]], parse: Boolean },
     { name: "compression", label: "Compression", value: compression, choices: CODECS },
     { name: "room", label: "Preferred room", value: room ?? "", help: "The rack of its owner. Empty for any.", parse: (text) => text || null },
-  ], (changed) => call("PATCH", path`/volumes/${name}`, { ...changed, no_room: "room" in changed && changed.room === null }));
+  ], (changed) => callOn(volume, "PATCH", "", { ...changed, no_room: "room" in changed && changed.room === null }));
 }
 
 /** @param {Volume} volume */
-function changeLimits({ name, qos }) {
+function changeLimits(volume) {
+  const { name, qos } = volume;
   edit(`Limits of ${name}`, "They hold for all its hosts together. A command over a limit waits, and never fails.", [
     { name: "max_iops", label: "IOPS", value: qos.max_iops ? String(qos.max_iops) : "", help: "At least 10. Empty for no limit.", parse: orNone(parseCount) },
     { name: "max_bytes_per_second", label: "Bandwidth", value: qos.max_bytes_per_second ? `${bytes(qos.max_bytes_per_second)}/s` : "", help: "Such as 200MiB/s. Empty for no limit.", parse: orNone(parseRate) },
     { name: "burst_ms", label: "Burst in milliseconds", value: String(qos.burst_ms), help: "For how long unused allowance is saved.", parse: parseCount },
     { name: "weight", label: "Weight", value: String(qos.weight), help: "Its share beside other busy volumes of the same owner.", parse: parseCount },
-  ], (changed) => call("PATCH", path`/volumes/${name}`, changed));
+  ], (changed) => callOn(volume, "PATCH", "", changed));
 }
 
 /** @param {Volume} volume @param {boolean} mayChange */

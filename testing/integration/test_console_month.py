@@ -25,10 +25,6 @@ def test_health_is_unknown_while_the_agent_hangs_or_is_dead(cluster, page):
         assert page.title() == "prod · unknown · Weft"
 
     expect(verdict).to_contain_text("Healthy")
-    cluster.agents[1].send_signal(signal.SIGSTOP)
-    expect_unknown()
-    cluster.agents[1].send_signal(signal.SIGCONT)
-    expect(verdict).to_contain_text("3 of 3 nodes up")
     page.get_by_role("button", name="Add node").click()
     cluster.kill(1)
     expect_unknown()
@@ -36,6 +32,27 @@ def test_health_is_unknown_while_the_agent_hangs_or_is_dead(cluster, page):
     cluster.launch(1)
     expect(page.locator(".sign-in")).to_contain_text("its session has ended")
     closed(page)
+
+    with page.expect_response("**/nodes?*"):
+        sign_in(page, cluster.token)
+    expect(verdict).to_contain_text("3 of 3 nodes up")
+    cluster.agents[1].send_signal(signal.SIGSTOP)
+    expect_unknown()
+    cluster.agents[1].send_signal(signal.SIGCONT)
+    # An agent that the others have declared dead meanwhile starts again.
+    expect(verdict.filter(has_text="nodes up").or_(page.locator(".sign-in"))).to_be_visible()
+
+
+def test_an_agent_that_hangs_without_a_leader_is_noticed(cluster, page):
+    cluster.form()
+    sign_in(page, cluster.token)
+    verdict = page.locator(".verdict")
+    expect(verdict).to_contain_text("Healthy")
+    cluster.kill(2)
+    cluster.kill(3)
+    expect(page).to_have_title("prod · error · Weft")
+    cluster.agents[1].send_signal(signal.SIGSTOP)
+    expect(verdict).to_contain_text("Health unknown", timeout=15_000)
 
 
 def test_a_server_is_maintained_and_replaced(cluster, page):
@@ -51,6 +68,11 @@ def test_a_server_is_maintained_and_replaced(cluster, page):
     refused(page, "is not a duration")
     confirm(page, "Start maintenance", **{"for": "1h"})
     expect(page.get_by_role("heading", level=1)).to_have_text("Node n3 maintenance")
+    visit(page, "nodes/n2")
+    submit(page, "Start maintenance")
+    expect(page.locator("dialog .badge")).to_have_text("may not stop")
+    refused(page, "beside the maintenance of n3")
+    cancel(page)
     cluster.kill(3)
     visit(page, "volumes/db")
     expect(page.get_by_role("heading", level=1)).to_have_text("db critical")
@@ -186,6 +208,12 @@ def test_a_volume_is_renamed_moved_recoded_scrubbed_and_held(cluster, page):
     expect(row(card(page, "Snapshots"), "audit")).to_be_visible()
     submit(page, "Release")
     expect(row(card(page, "Snapshots"), "audit")).to_have_count(0)
+    page.get_by_role("button", name="Grow").click()
+    cluster.weft("volume", "rename", "db", "former")
+    cluster.weft("volume", "create", "db", "--size", "1MiB")
+    confirm(page, "Grow", size="8MiB")
+    refused(page, "Another volume is now called db")
+    cancel(page)
     visit(page, "volumes/copy")
     submit(page, "Flatten")
     finish()
