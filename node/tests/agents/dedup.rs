@@ -112,7 +112,7 @@ fn shared_blocks_survive_the_loss_of_all_metadata_and_go_with_their_volumes() {
     start_all(&mut agents);
     let (code, report) = recover(&agents, &["--yes", "--without", "dedup-store.default"]);
     assert!(code != 0, "{report}");
-    weft_message::assert_says!(report, "store is left out");
+    weft_message::assert_says!(report, "store is doubtful, lost or left out");
     let (code, report) = recover(&agents, &["--yes"]);
     assert_eq!(code, 0, "{report}");
     expect_contents(&agents, folder, "a", &contents);

@@ -143,7 +143,8 @@ fn update_beside(agents: &Agents, command: &str, input: &[u8], others: &[&str]) 
     for other in others {
         expect(agents, other, 0, "");
     }
-    pipe.write_all(late).unwrap();
+    // An update that was taken over may have ended.
+    _ = pipe.write_all(late);
     drop(pipe);
     update.wait_with_output().unwrap()
 }
@@ -162,7 +163,7 @@ fn an_update_meets_a_resize_a_revert_and_a_rename() {
     assert!(exported(&agents, "volume export v") == data);
 
     expect(&agents, "snapshot create v@a", 0, "");
-    let reverted = update_beside(&agents, update, &disk(34, 2), &["snapshot revert v@a --yes"]);
+    let reverted = update_beside(&agents, update, &disk(34, 2), &["snapshot revert v@a"]);
     weft_message::assert_says!(String::from_utf8(reverted.stderr).unwrap(), "taken volume v over");
     assert!(exported(&agents, "volume export v") == data);
 

@@ -186,7 +186,13 @@ fn every_caller_without_the_right_is_refused_logged_and_counted() {
             "a node",
             node.clone(),
             "wrong_name",
-            [&public[..], &members, &blocks, &["WriteReplica"]].concat(),
+            [
+                &public[..],
+                &members,
+                &blocks,
+                &["WriteReplica", "NewVolumeKey", "CheckFilter"],
+            ]
+            .concat(),
         ),
         (
             "an administrator",
