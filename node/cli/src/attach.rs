@@ -1,5 +1,6 @@
 //! The commands for hosts and guests: `weft volume attach`, `weft volume detach`, `weft host` and `weft vm`.
 
+mod apparmor;
 pub(super) mod socket_access;
 
 use std::path::PathBuf;
@@ -361,6 +362,7 @@ fn libvirt_elements(
     for drive in &drives {
         let (Drive::VfioUser(socket) | Drive::VhostUser(socket)) = drive;
         domain.warnings.extend(socket_access::warning(socket));
+        domain.warnings.extend(apparmor::warning(socket));
     }
     Ok(domain)
 }

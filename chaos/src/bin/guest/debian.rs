@@ -75,12 +75,18 @@ fn package(program: &Path) -> anyhow::Result<PathBuf> {
     Ok(top.join(String::from_utf8(built.stdout)?.trim()))
 }
 
+/// Makes the system disk of a server in `directory`, with `more` of Debian's packages.
+pub(super) fn make_image(program: &Path, directory: &Path, more: &[&str]) -> anyhow::Result<PathBuf> {
+    let image = directory.join("system");
+    let mut script = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("guest/make-debian"));
+    let made = script.arg(package(program)?).arg(&image).args(more).status()?;
+    ensure!(made.success(), "chaos/guest/make-debian: {made}");
+    Ok(image)
+}
+
 pub(super) fn test(program: &Path) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
-    let image = directory.path().join("system");
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("guest/make-debian");
-    let made = Command::new(script).arg(package(program)?).arg(&image).status()?;
-    ensure!(made.success(), "chaos/guest/make-debian: {made}");
+    let image = make_image(program, directory.path(), &[])?;
     boot(&image, &DRIVES, |guest| {
         install(guest)?;
         use_all_drives(guest)?;
@@ -95,7 +101,7 @@ pub(super) fn test(program: &Path) -> anyhow::Result<()> {
 }
 
 /// Boots the server, runs `test`, and shuts the server down.
-fn boot(
+pub(super) fn boot(
     image: &Path,
     drives: &[Nvme],
     test: impl FnOnce(&mut Shell) -> anyhow::Result<()>,
@@ -117,8 +123,9 @@ fn boot(
             .run("journalctl -b -u 'weft*' -n 80; dmesg | tail -n 20; weft drive list; weft health; true")?;
         return Err(error);
     }
+    // The shutdown ends the shell, which must report this line first.
     guest.run(
-        "echo 0 > /run/status && systemctl --no-block --job-mode=replace-irreversibly start poweroff.target",
+        "echo 0 > /run/status; (sleep 1; systemctl --no-block --job-mode=replace-irreversibly start poweroff.target) &",
     )?;
     guest.exit()
 }

@@ -27,6 +27,7 @@
 //! - `rdma`: agents in a guest serve Linux's host over Soft-RoCE while an owner is killed, and use nvmet-rdma as a drive.
 //! - `rdma-loss`: two agents keep their association, and complete each write in time, while their link drops packets.
 //! - `debian`: the package is installed as the manual says, on several kinds of NVMe drive, which are reset, pulled and reordered.
+//! - `apparmor`: libvirt on Debian 12 starts a confined domain on its own socket, to which the profile of another domain has no right.
 //! - `protection`, `frozen-queue`: an agent in a guest has a drive with protection information, and a drive that hangs.
 //! - `local-host`: Linux writes from huge pages to an agent on the same kernel.
 //! - `digests`: Linux writes with digests from a buffer that changes meanwhile.
@@ -35,6 +36,7 @@
 //! `guest PATH-OF-WEFT NAME…` runs only the named tests. `GUEST_KERNEL=6.1` or `6.12` selects an older kernel.
 
 mod adapter;
+mod apparmor;
 mod authentication;
 mod beside;
 mod boot;
@@ -77,7 +79,8 @@ const GUEST_HOSTNQN: &str = "nqn.2014-08.org.nvmexpress:uuid:6b1f2c3d-0000-4000-
 type Test = fn(&Path) -> anyhow::Result<()>;
 
 /// The name, title and function of each test. The longest tests come first, so that none is left to run alone at the end.
-const TESTS: [(&str, &str, Test); 30] = [
+const TESTS: [(&str, &str, Test); 31] = [
+    ("apparmor", "libvirt's domains under AppArmor", apparmor::test),
     ("debian", "the package on Debian 12", debian::test),
     ("zns", "ZNS drives with zones of a real size", zoned::zns),
     ("null-blk", "small zones that fill up", zoned::null_blk),
@@ -148,7 +151,7 @@ const TESTS: [(&str, &str, Test); 30] = [
 
 /// These tests run only if they are named. Their agents share emulated CPUs, where unoptimised builds miss their
 /// heartbeats.
-const NEED_OPTIMISED_BINARY: [&str; 3] = ["rdma", "rdma-loss", "debian"];
+const NEED_OPTIMISED_BINARY: [&str; 4] = ["rdma", "rdma-loss", "debian", "apparmor"];
 
 fn main() -> anyhow::Result<()> {
     let mut arguments = std::env::args_os().skip(1);
