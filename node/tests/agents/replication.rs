@@ -639,8 +639,13 @@ fn a_group_follows_its_selector_through_a_failover() {
     run(south, sync);
     let last = digest(north, "db");
 
+    // A volume that leaves just before the failover is not served in its old state.
+    run(north, "volume set taken --label app=shop");
+    run(south, sync);
+    run(north, "volume set taken --unlabel app");
     run(north, "replication demote shop");
     run(south, "replication promote shop");
+    expect_refusal(south, "volume show taken", 3, "not found");
     assert_eq!(
         digest(south, "secret"),
         digest(

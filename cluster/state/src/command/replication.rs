@@ -102,15 +102,9 @@ pub enum ReplicationCommand {
         is_forced: bool,
     },
     /// Takes volumes out of their group. A replica becomes an ordinary volume at its recovery point, or is deleted if it has
-    /// never had a point.
+    /// never had a point. A replica that leaves the other members of a group with a selector gives up its name and the selector's
+    /// labels, so that an old copy cannot pass for its source.
     Remove {
-        group: String,
-        volumes: BTreeSet<VolumeId>,
-    },
-
-    /// The runner takes replicas out whose sources the group's selector no longer selects. Unlike [`Self::Remove`], this takes
-    /// their names and the selector's labels, so that an old copy cannot pass for its source. Level 9.
-    SetAside {
         group: String,
         volumes: BTreeSet<VolumeId>,
     },
@@ -182,7 +176,6 @@ impl ReplicationCommand {
             | Self::Take {
                 selector: Some(_), ..
             }
-            | Self::SetAside { .. }
             | Self::Report {
                 outcome: Outcome::Uncovered(_),
                 ..

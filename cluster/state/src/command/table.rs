@@ -220,6 +220,6 @@ fn service_row(command: &Service) -> Row {
         | Service::Backup(Backup::Set { .. } | Backup::ForgetId { .. })
         | Service::Label(Label::Change { .. } | Label::SetSnapshots { .. } | Label::SetBackups { .. })
         | Service::Dedup(Dedup::SetPool { .. })
-        | Service::Replication(Replication::Set { .. } | Replication::Remove { .. } | Replication::SetAside { .. }) => OPERATOR,
+        | Service::Replication(Replication::Set { .. } | Replication::Remove { .. }) => OPERATOR,
     }
 }

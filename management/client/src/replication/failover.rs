@@ -121,9 +121,11 @@ impl Client {
             let selected = self
                 .map_of(&Scope::of_list(Listing::Volumes(Some(selector.clone()))))
                 .await?;
-            group
-                .unreplicated(&selected)
-                .map_or(Ok(()), |problem| Err(Error::refused(problem)))?;
+            if let Some(problem) = group.unreplicated(&selected)
+                && !self.has_rival(&map, &group).await
+            {
+                return Err(Error::refused(problem));
+            }
         }
         let members = group.ids();
         // If a detach stays unconfirmed, the refusal of the demotion says more.
@@ -205,6 +207,15 @@ impl Client {
         self.replication(name).await
     }
 
+    /// Whether the other site replies, and has primaries of `group`.
+    async fn has_rival(&self, map: &ClusterMap, group: &Group<'_>) -> bool {
+        let Some(peer) = &group.plan().peer else {
+            return false;
+        };
+        let site = tokio::time::timeout(PEER_TIMEOUT, self.peer_site(map, peer, &counterparts(group))).await;
+        matches!(site, Ok(Ok(site)) if group.primary_at(map, &site).is_some())
+    }
+
     /// Refuses if the other site has primaries of the group, or does not tell. Only a silent site counts as lost.
     async fn check_no_live_primary(&self, map: &ClusterMap, name: &str) -> Result<()> {
         let group = group_named(map, name)?;
@@ -212,7 +223,7 @@ impl Client {
             return Ok(());
         };
         let Ok(Ok(site)) =
-            tokio::time::timeout(PEER_TIMEOUT, self.ask_peer(map, peer, &counterparts(&group))).await
+            tokio::time::timeout(PEER_TIMEOUT, self.ask_peer(map, peer, &with_selected(&group))).await
         else {
             return Ok(());
         };
@@ -259,10 +270,13 @@ impl Client {
             .peer_site(map, peer, &with_selected(&group))
             .await
             .map_err(|error| with_force(error.message().to_owned()))?;
-        let pairing = group.pair_with(map, &site).map_err(with_force)?;
+        // A volume may have left between the last cycle and the demotion.
+        self.set_departures_aside(name, &site).await?;
+        let mut map = self.map_of_group(name).await?;
+        let group = group_named(&map, name)?;
+        let pairing = group.pair_with(&map, &site).map_err(with_force)?;
         let point = pairing.planned_promotion().map_err(with_force)?;
         let has_point = |group: &Group<'_>| group.recovery_point().is_some_and(|(newest, _)| newest == point);
-        let mut map = map.clone();
         if !has_point(&group) {
             let request = self.sync_replication(name, false).await?.last_request;
             let has_ended = |map: &ClusterMap| {
@@ -411,20 +425,20 @@ impl Client {
         self.wait_for_members(&format!("the deletion of {name}"), &ids, has_ended)
             .await?;
         let map = self.map_of(&scope).await?;
-        let names = |is_kept: bool| {
-            let chosen = ending.iter().filter(|member| {
-                map.volumes
-                    .get(&member.id)
-                    .is_some_and(|kept| kept.allows(Operation::Maintain))
-                    == is_kept
-            });
-            chosen.map(|member| member.name.clone()).collect()
+        let kept = |member: &Volume| {
+            map.volumes
+                .get(&member.id)
+                .filter(|kept| kept.allows(Operation::Maintain))
         };
+        let deleted = ending.iter().filter(|member| kept(member).is_none());
         Ok(EndedReplication {
             name: name.to_owned(),
-            kept: names(true),
+            kept: ending
+                .iter()
+                .filter_map(|member| Some(kept(member)?.name.clone()))
+                .collect(),
             point,
-            deleted: names(false),
+            deleted: deleted.map(|member| member.name.clone()).collect(),
         })
     }
 }

@@ -1,6 +1,6 @@
 //! The runner's step that makes a group follow its selector.
 
-use weft_message::{Message, message};
+use weft_message::{Message, Reason, message};
 use weft_state::map::Volume;
 use weft_state::scope::Listing;
 use weft_state::services::replication::{Group, Outcome, ReplicationCommand, Site};
@@ -26,12 +26,9 @@ impl Client {
     /// Adds a replica for each volume of `peer` that the selector of the replication `name` newly selects, and takes the members
     /// out whose sources are gone. A volume that cannot get a replica is recorded, and does not stop the others. It is for agents.
     pub async fn follow_selector(&self, name: &str, peer: &Client) -> Result<()> {
-        let mut scope = Scope::of_replication(name);
+        let scope = Scope::of_replication(name);
         let map = self.map_of(&scope).await?;
         let Some(group) = map.replication_group(name) else {
-            return Ok(());
-        };
-        let Some(selector) = &group.plan().selector else {
             return Ok(());
         };
         let selected = with_selected(&group);
@@ -44,7 +41,6 @@ impl Client {
             }
             Err(error) => return Err(Error::new(error.kind(), of_peer(&error))),
         };
-        scope.uuids.extend(site.selected(selector).map(Volume::lineage));
 
         // This frees the names for the arrivals.
         self.set_departures_aside(name, &site).await?;
@@ -70,7 +66,7 @@ impl Client {
         self.record_uncovered(name, uncovered).await
     }
 
-    async fn set_departures_aside(&self, name: &str, site: &Site) -> Result<()> {
+    pub(super) async fn set_departures_aside(&self, name: &str, site: &Site) -> Result<()> {
         let map = self.map_of(&Scope::of_replication(name)).await?;
         let group = map.replication_group(name);
         match group.and_then(|group| group.departures(&map, site)) {
@@ -113,10 +109,9 @@ impl Client {
             .filter(is_paired)
             .any(|other| source.is_grouped_with(other));
         if let Some(record) = source.services.replication.as_ref().filter(|_| !is_returning) {
-            return Err(Error::refused(message!(
-                "run `weft replication delete {} --volume {}` at the other site",
-                record.group,
-                source.name
+            return Err(Error::refused(format!(
+                "it is in replication {} at the other site, and cannot be in two; change its labels, or take it out there",
+                record.group
             )));
         }
         let oldest = group.members[0];
@@ -145,8 +140,13 @@ impl Client {
 }
 
 fn lacks_replica(source: &Volume, error: &Error) -> Message {
+    let remedy = if matches!(error.reason(), Reason::NameTaken { .. }) {
+        "; rename or delete the volume that has its name here"
+    } else {
+        ""
+    };
     message!(
-        "the selected volume {} has no replica: {}",
+        "the selected volume {} has no replica: {}{remedy}",
         source.name,
         error.to_string()
     )

@@ -45,7 +45,7 @@ impl ClusterMap {
             | C::Finish { group, .. }
             | C::Report { group, .. } => (group, false),
             C::Add(replica) => (&replica.group, true),
-            C::SetAside { group, .. } => (group, true),
+            C::Remove { group, .. } => (group, true),
             _ => return false,
         };
         // `apply` tells the runner of a removed group that the group is gone.
@@ -83,11 +83,7 @@ impl ClusterState {
                 term,
                 is_forced,
             } => self.promote(&group, point, term, is_forced)?,
-            C::Remove { group, volumes } => {
-                self.check_none_rejoins(&group, &volumes)?;
-                self.end_replication(&group, &volumes)?
-            }
-            C::SetAside { group, volumes } => self.set_aside(&group, &volumes)?,
+            C::Remove { group, volumes } => self.remove_members(&group, &volumes)?,
             C::Assign { peer, runner } => {
                 let former = match runner {
                     Some(node) => self.map.peers.insert(peer, node),

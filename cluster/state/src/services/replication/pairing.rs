@@ -192,6 +192,12 @@ impl<'a> Group<'a> {
         let own_cluster = map.cluster.as_ref().ok_or("this agent is in no cluster")?.id;
         let pair = |own: &&'a Volume| -> Result<_, Message> {
             let source = site.counterpart_of(own, own_cluster).ok_or_else(|| {
+                if self.plan().selector.is_some() && own.services.replica().is_none() {
+                    return message!(
+                        "the other site shows no replica of {}; see `weft replication status` there",
+                        own.name
+                    );
+                }
                 let delete = if own.services.replica().is_some() {
                     message!("`weft replication delete {name} --volume {} --force`", own.name)
                 } else {

@@ -115,26 +115,24 @@ impl<'a> Group<'a> {
         let sources = self.sources_at(map, site)?;
         let gone = sources.iter().filter(|(_, source)| source.is_none());
         let volumes = BTreeSet::from_iter(gone.map(|(own, _)| own.id));
-        (!volumes.is_empty() && volumes.len() < sources.len()).then(|| ReplicationCommand::SetAside {
+        (!volumes.is_empty() && volumes.len() < sources.len()).then(|| ReplicationCommand::Remove {
             group: self.name().to_owned(),
             volumes,
         })
     }
 
-    /// Returns the selected volumes of `site` that have no replica, or `None` if the group cannot grow now. `map` must have the
-    /// replicas of those volumes, whichever group has them.
+    /// Returns the selected volumes of `site` that have no replica in this group, or `None` if the group cannot grow now.
     #[must_use]
     pub fn arrivals<'s>(&'s self, map: &ClusterMap, site: &'s Site) -> Option<Vec<&'s Volume>> {
         let sources = self.sources_at(map, site).filter(|_| self.may_grow())?;
-        let mut sources = sources.iter().filter_map(|(_, source)| *source);
-        if sources.any(|source| source.services.replica().is_some()) {
+        let sources = Vec::from_iter(sources.iter().filter_map(|(_, source)| *source));
+        if sources.iter().any(|source| source.services.replica().is_some()) {
             return None;
         }
-        let paired = BTreeSet::from_iter(map.replication_records().map(|(_, record)| record.lineage));
         let selected = site.selected(self.plan().selector.as_ref()?);
-        Some(Vec::from_iter(
-            selected.filter(|source| !paired.contains(&source.lineage())),
-        ))
+        Some(Vec::from_iter(selected.filter(|volume| {
+            sources.iter().all(|source| source.id != volume.id)
+        })))
     }
 
     /// Says which volume of `map` the selector of these primaries selects, and the other site has not taken over yet.
@@ -163,13 +161,36 @@ impl<'a> Group<'a> {
 }
 
 impl ClusterState {
-    pub(super) fn set_aside(&mut self, name: &str, volumes: &BTreeSet<VolumeId>) -> Result<bool, Refusal> {
-        let group = self.map.known_group(name)?;
-        let keys = group.plan().selector.iter().flat_map(Selector::required_keys);
-        let changes = LabelChanges::from_iter(keys.map(|key| (key.clone(), None)));
-        let leaving = BTreeSet::from_iter(group.ids().into_iter().filter(|id| volumes.contains(id)));
-        let has_changed = self.end_replication(name, &leaving)?;
-        for id in leaving {
+    /// Ends the replication of `volumes`. If a group with a selector goes on without them, replicas are set aside, and primaries
+    /// that the selector would bring back are refused.
+    pub(super) fn remove_members(
+        &mut self,
+        name: &str,
+        volumes: &BTreeSet<VolumeId>,
+    ) -> Result<bool, Refusal> {
+        let group = self.map.replication_group(name);
+        let group = group.filter(|group| group.members.iter().any(|member| !volumes.contains(&member.id)));
+        let Some((group, selector)) =
+            group.and_then(|group| group.plan().selector.as_ref().map(|selector| (group, selector)))
+        else {
+            return self.end_replication(name, volumes);
+        };
+        let leaving = group.members.iter().filter(|member| volumes.contains(&member.id));
+        let (replicas, primaries): (Vec<&Volume>, Vec<&Volume>) =
+            leaving.partition(|member| member.services.replica().is_some());
+        if let Some(member) = primaries
+            .iter()
+            .find(|member| selector.matches(&member.services.labels))
+        {
+            return Err(conflict(format!(
+                "volume {} has the labels {selector}, and would join {name} again; change its labels, which takes it out at both sites",
+                member.name
+            )));
+        }
+        let replicas = Vec::from_iter(replicas.iter().map(|member| member.id));
+        let changes = LabelChanges::from_iter(selector.required_keys().map(|key| (key.clone(), None)));
+        let has_changed = self.end_replication(name, volumes)?;
+        for id in replicas {
             // A replica without a point has been deleted.
             let Ok(volume) = self.volume(id) else { continue };
             let aside = self.map.name_aside(volume, "left");
@@ -177,29 +198,6 @@ impl ClusterState {
             self.set_labels(id, &changes)?;
         }
         Ok(has_changed)
-    }
-
-    /// Refuses to take some primaries out of a group whose selector would bring them back.
-    pub(super) fn check_none_rejoins(&self, name: &str, volumes: &BTreeSet<VolumeId>) -> Result<(), Refusal> {
-        let Some(group) = self.map.replication_group(name).filter(Group::is_primary) else {
-            return Ok(());
-        };
-        let (leaving, staying): (Vec<&Volume>, Vec<&Volume>) = group
-            .members
-            .iter()
-            .partition(|member| volumes.contains(&member.id));
-        if let Some(selector) = &group.plan().selector
-            && let Some(member) = leaving
-                .iter()
-                .find(|member| selector.matches(&member.services.labels))
-            && !staying.is_empty()
-        {
-            return Err(conflict(format!(
-                "volume {} has the labels {selector}, and would join {name} again; change its labels, which takes it out at both sites",
-                member.name
-            )));
-        }
-        Ok(())
     }
 
     /// Takes a primary out of its group if the group's selector has selected its `former` labels, and does not select its present ones.

@@ -244,9 +244,8 @@ fn a_planned_failover_leaves_no_member_behind() {
     let mut sites = following();
     let group = "g".into();
     let volumes = [sites.sites[B].ids[1]].into();
-    sites.sites[B]
-        .cluster
-        .accept(C::SetAside { group, volumes }.into());
+    sites.sites[B].cluster.accept(C::Remove { group, volumes }.into());
+    assert!(sites.sites[B].volume(1).name.contains(".left-"));
     sites.demote(A);
     sites.settle();
     let refusal = sites.with_pairing(B, |pairing| pairing.planned_promotion().unwrap_err());
