@@ -407,7 +407,7 @@ impl Demo<'_> {
             (of(&after) - of(&before)).max(0.0) as u64
         };
         let total = (after.sum(host::DRIVE_BYTES) - before.sum(host::DRIVE_BYTES)).max(0.0) as u64;
-        // Compaction copies blocks too, whoever owns the volume.
+        // Compaction copies blocks too, also without a move.
         let compacted_blocks =
             (after.sum(host::COMPACTED_BLOCKS) - before.sum(host::COMPACTED_BLOCKS)).max(0.0);
         self.report.move_bytes_compacted = delta("copy").min(compacted_blocks as u64 * 4096);
