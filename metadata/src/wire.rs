@@ -107,6 +107,7 @@ pub(crate) enum Query {
 
 impl Query {
     /// Returns the reply from `state`. The caller provides the two replies that need more than the state.
+    #[cfg(not(fuzzing))]
     pub(crate) fn evaluate(
         self,
         state: &ClusterState,

@@ -13,6 +13,7 @@ use weft_block::{BlockDevice, Device, DeviceInfo, Durability, Io};
 use weft_buffer::{Bytes, List};
 use weft_proto::units::{Lba, LbaRange};
 
+#[cfg(not(fuzzing))]
 use crate::engine::HostIo;
 use crate::seams::{Env, Timestamp};
 use crate::sync::{Notify, timeout_at};
@@ -258,6 +259,7 @@ impl Throttle {
 
     /// Returns the latencies of `io` as hosts see them, with the time that the commands have waited here.
     #[must_use]
+    #[cfg(not(fuzzing))]
     pub fn with_waits(&self, io: HostIo) -> HostIo {
         HostIo {
             read_time: io.read_time + self.0.waited[Kind::Read as usize].get(),
