@@ -123,9 +123,9 @@ pub(super) fn boot(
             .run("journalctl -b -u 'weft*' -n 80; dmesg | tail -n 20; weft drive list; weft health; true")?;
         return Err(error);
     }
-    // The shutdown ends the shell, which must report this line first.
-    guest.run(
-        "echo 0 > /run/status; (sleep 1; systemctl --no-block --job-mode=replace-irreversibly start poweroff.target) &",
+    // The shutdown may end the shell before the shell reports this line.
+    guest.send(
+        "echo 0 > /run/status && systemctl --no-block --job-mode=replace-irreversibly start poweroff.target",
     )?;
     guest.exit()
 }
