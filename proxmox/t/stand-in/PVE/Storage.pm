@@ -5,7 +5,7 @@ package PVE::Storage;
 use v5.36;
 
 sub APIVER () {
-    return 15;
+    return 17;
 }
 
 sub config () {

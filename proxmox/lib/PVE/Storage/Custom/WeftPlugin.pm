@@ -13,7 +13,7 @@ use parent qw(PVE::Storage::Plugin);
 
 # The versions of Proxmox's storage API that the plugin is tested with.
 my $API_MIN = 12;
-my $API_MAX = 15;
+my $API_MAX = 17;
 
 # Proxmox asks for the status every 10 s, and ends a storage lock after 60 s.
 my $STATUS_SECONDS = 8;
