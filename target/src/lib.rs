@@ -33,6 +33,7 @@ mod connection;
 mod controller;
 mod fused;
 mod guest;
+mod guest_peer;
 mod health;
 mod io;
 pub mod metrics;

@@ -84,12 +84,12 @@ impl Server {
                 () = self.run(), if self.has_client() => continue,
                 accepted = async {
                     tokio::time::sleep(pause).await;
-                    listener.accept().await
+                    crate::guest_peer::accept(&listener).await
                 } => accepted,
             };
             pause = Duration::ZERO;
             match accepted {
-                Ok((stream, _)) => self.accept(stream),
+                Ok(stream) => self.accept(stream),
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => return Err(error),
                 Err(error) => {
                     tracing::warn!(

@@ -242,8 +242,8 @@ impl Server {
 
 async fn accept(listener: &UnixListener) -> io::Result<UnixStream> {
     loop {
-        match listener.accept().await {
-            Ok((stream, _)) => return Ok(stream),
+        match crate::guest_peer::accept(listener).await {
+            Ok(stream) => return Ok(stream),
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => return Err(error),
             Err(error) => tracing::warn!(
                 error = error_chain(&error),

@@ -1,6 +1,7 @@
 //! Follows the manual's steps for libvirt on Debian 12, whose AppArmor confines each domain.
 //!
-//! Debian's AppArmor checks no connection to a socket. Ubuntu's asks the same rules as for opening the socket, which the test does.
+//! Debian's AppArmor checks no connection to a socket, so the adapter refuses another domain. Ubuntu's asks the same rules as for
+//! opening the socket, which the test does too.
 
 use std::path::Path;
 
@@ -80,5 +81,12 @@ fn start_domains(guest: &mut Shell) -> anyhow::Result<()> {
     expect(guest, "open_as vm1", "No such device or address")?;
     guest.run("define vm2 && virsh start --paused vm2")?;
     expect(guest, "open_as vm2", "Permission denied")?;
-    guest.run("virsh destroy vm1 && virsh destroy vm2").map(drop)
+    guest.run("virsh destroy vm1 && virsh destroy vm2")?;
+    // libvirt waits for ever for a disk that refuses its QEMU.
+    guest.run("define vm2 \"$disk\" && { virsh start --paused vm2 > /dev/null 2>&1 & }")?;
+    guest.run(
+        "refused() { journalctl -u weft-adapter | grep -m1 'belongs to libvirt-.*002'; }; wait_for refused",
+    )?;
+    guest.run("weft adapter status --json | grep '\"guest_connected\": *false'")?;
+    guest.run("kill -9 $(cat /run/libvirt/qemu/vm2.pid)").map(drop)
 }

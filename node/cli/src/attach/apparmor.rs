@@ -1,7 +1,7 @@
 //! Whether AppArmor lets a libvirt domain connect to a guest's socket.
 //!
 //! libvirt writes no rule for such a socket. The package's rule admits each domain to the sockets that are named after the domain's
-//! profile, and to no other. Not every kernel checks connections.
+//! profile, and to no other. Where the kernel checks no connections, the listener does (`target/src/guest_peer.rs`).
 
 use std::path::Path;
 
