@@ -80,13 +80,21 @@ impl Client {
             .await?;
         if !has_finished {
             let seconds = self.timeout.as_secs();
+            let mut groups = map.replication_groups().into_iter();
+            let way_out = match groups.find(Group::is_primary) {
+                Some(group) => group.how_to_drop_primary(),
+                None => message!(
+                    "take a lost volume out with `weft replication delete NAME --volume VOLUME --force`"
+                ),
+            };
             return Err(Error::refused(format!(
                 "{what} did not finish within {seconds} s and is still in progress"
-            )).because(Reason::InProgress)
-            .with_hint(
-                message!("`weft health` says why a volume is not served; then repeat the command, or take a lost volume out with `weft \
-                 replication delete NAME --volume VOLUME --force`"),
-            ));
+            ))
+            .because(Reason::InProgress)
+            .with_hint(message!(
+                "`weft health` says why a volume is not served; then repeat the command, or {}",
+                way_out
+            )));
         }
         Ok(map)
     }

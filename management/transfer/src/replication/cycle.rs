@@ -251,9 +251,8 @@ impl Attempt {
             }
         }
         Err(failed(Error::refused(message!(
-            "the group's snapshot was aborted {TAKES_MAX} times, because an owner was slow; see `weft health` at that site, and take a \
-             lost volume out with `weft replication delete {} --volume VOLUME --force`",
-            self.name
+            "the group's snapshot was aborted {TAKES_MAX} times, because an owner was slow; see `weft health` at that site, and {}",
+            before.group.how_to_drop_primary()
         ))))
     }
 

@@ -135,6 +135,18 @@ impl<'a> Group<'a> {
         })))
     }
 
+    /// Returns how an operator takes a lost primary out of this group.
+    #[must_use]
+    pub fn how_to_drop_primary(&self) -> Message {
+        match &self.plan().selector {
+            Some(selector) => message!("take a lost volume out by removing its labels {selector}"),
+            None => message!(
+                "take a lost volume out with `weft replication delete {} --volume VOLUME --force`",
+                self.name()
+            ),
+        }
+    }
+
     /// Says which volume of `map` the selector of these primaries selects, and the other site has not taken over yet.
     #[must_use]
     pub fn unreplicated(&self, map: &ClusterMap) -> Option<Message> {
@@ -200,7 +212,7 @@ impl ClusterState {
         Ok(has_changed)
     }
 
-    /// Takes a primary out of its group if the group's selector has selected its `former` labels, and does not select its present ones.
+    /// Takes a primary out of its group if the selector matches the `former` labels, but not the volume's present labels.
     pub(crate) fn leave_if_unselected(&mut self, id: VolumeId, former: &Labels) -> Result<(), Refusal> {
         let volume = self.volume(id)?;
         let record = volume.services.replication.as_deref();
