@@ -17,8 +17,8 @@ const INTERVAL: Duration = Duration::from_secs(86_400);
 /// The mount option with which util-linux leaves a file system out.
 const OPT_OUT: &str = "X-fstrim.notrim";
 
-/// Starts a trim of each mounted volume, or of the `only` one, that has had none for a day or since it was connected. Each trim has
-/// its own thread, because it waits for as long as its volume is unavailable.
+/// Trims each mounted volume, or the volume `only`, unless its last trim was within a day. Each trim has a thread, because a trim
+/// waits for as long as the volume is unavailable.
 #[expect(
     clippy::disallowed_methods,
     reason = "a file keeps the time across restarts, and a jump only moves a trim"

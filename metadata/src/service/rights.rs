@@ -128,7 +128,10 @@ pub(super) fn check_query(state: &ClusterState, access: &Access, query: Query) -
 /// Refuses a second site a list by labels of which it would see only a part. That site would take the rest for deleted.
 pub(super) fn check_scope(access: &Access, scope: Option<&Scope>) -> Result<(), Denial> {
     let listing = scope.and_then(|scope| Some(&scope.page.as_ref()?.listing));
-    let (Some(granted), Some(Listing::Volumes(Some(wanted)))) = (access.replicated(), listing) else {
+    let Some(granted) = access.replicated() else {
+        return Ok(());
+    };
+    let Some(Listing::Volumes(Some(wanted))) = listing else {
         return Ok(());
     };
     if granted.selector.as_ref().is_some_and(|own| own.includes(wanted)) {

@@ -66,7 +66,7 @@ pub struct ReplicationInfo {
     pub name: String,
     /// The names of the group's volumes at this site.
     pub volumes: Vec<String>,
-    /// Those of the volumes that have joined the group lately, and are not part of its recovery point yet.
+    /// The volumes that have joined the group lately, and are not in the group's recovery point yet.
     pub joining: Vec<String>,
     /// Why a volume that the group's selector selects has no replica.
     pub uncovered: Option<String>,
