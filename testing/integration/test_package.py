@@ -124,6 +124,15 @@ def test_the_manual_leads_from_nothing_to_a_mounted_volume(package, tmp_path):
             "bash -n /usr/share/bash-completion/completions/weft; ls /usr/share/man/man1/weft-volume-create.1.gz"
         )
 
+        # The setup has started the share service. Without NFS-Ganesha, the service only says how to get it.
+        assert [server.service("weft-share", "ActiveState") for server in servers] == ["active"] * 3
+        assert first.shell("systemd-analyze verify --man=no weft-share.service 2>&1") == ""
+        wait_until(lambda: "run /usr/share/weft/unpack-ganesha" in first.shell("journalctl --unit weft-share"))
+        first.shell("test -x /usr/share/weft/unpack-ganesha; ls /usr/share/man/man1/weft-share-serve.1.gz")
+        assert first.shell("nft list ruleset") == ""
+        first.shell(f"test /proc/{first.service('weft-share', 'MainPID')}/ns/mnt -ef /proc/1/ns/mnt")
+        assert "remote-fs-pre.target" in first.service("weft-share", "Before").split()
+
         # The chaos page's command, with a shorter and smaller load.
         page = (TOP / "docs/operating/chaos.md").read_text()
         line = re.search(r"^sudo weft-chaos --cluster .*", page, re.M)[0].replace("--duration 10m", "--duration 10s")
@@ -134,20 +143,29 @@ def test_the_manual_leads_from_nothing_to_a_mounted_volume(package, tmp_path):
         first.shell("systemctl start weft-adapter")
         first.shell("weft volume create vm --size 1GiB --ec 2+1")
         first.shell("weft volume attach vm --vhost-user /run/weft-adapter/vm.sock")
-        before = [first.service(name, "MainPID") for name in ("weft", "weft-adapter")]
+        before = [first.service(name, "MainPID") for name in ("weft", "weft-adapter", "weft-share")]
         first.shell("dpkg -i weft_*.deb && systemctl reload weft-adapter")
         assert first.service("weft", "MainPID") == before[0]
         assert first.service("weft-adapter", "MainPID") not in (before[1], "0")
+        assert first.service("weft-share", "MainPID") == before[2]
 
         # The watchdog replaces an agent that stands still, and leaves all others alone.
         second.shell("systemctl kill --kill-whom=main --signal=STOP weft")
         first.shell("cp /usr/bin/weft /mnt/data/second && sync /mnt/data/second")
         wait_until(lambda: second.service("weft", "NRestarts") == "1", seconds=300)
         wait_until(lambda: "3 of 3 up" in first.shell("weft status", check=False))
-        assert [first.service(name, "NRestarts") for name in ("weft", "weft-adapter")] == ["0", "0"]
+        assert [first.service(name, "NRestarts") for name in ("weft", "weft-adapter", "weft-share")] == ["0"] * 3
         assert "vm.sock" in first.shell("weft adapter status")
 
+        # The restart that upgrades an agent upgrades its share service too.
+        former = third.service("weft-share", "MainPID")
+        third.shell("systemctl restart weft")
+        wait_until(lambda: third.service("weft-share", "MainPID") not in (former, "0"))
+        wait_until(lambda: third.service("weft-share", "ActiveState") == "active")
+
         third.shell("apt-get purge -y weft && test -s /var/lib/weft/identity.json && test -s /etc/weft/agent.toml")
+        stops = re.findall(r"^(Stop\w+ weft\S*)\.service", third.shell("journalctl --sync; journalctl -o cat"), re.M)
+        assert stops[-4:] == ["Stopping weft-share", "Stopped weft-share", "Stopping weft", "Stopped weft"]
         first.shell("weft volume unmount data /mnt/data && weft volume mount data /mnt/data")
         first.shell("cmp /usr/bin/weft /mnt/data/weft && cmp /usr/bin/weft /mnt/data/second")
 
@@ -164,13 +182,11 @@ def test_the_image_runs_the_demo(package, tmp_path):
     base = buildah("from", "scratch")
     buildah("copy", base, SYSTEM, "/")
     buildah("commit", "--rm", base, "base")
+    environment["GANESHA"] = str(TOP / "build/ganesha")
     run(TOP / "packaging/build-image", "--pull-never", "--build-arg", "BASE=base", env=environment)
     container = buildah("from", "--pull-never", "weft")
-    buildah(
-        "run",
-        container,
-        "sh",
-        "-c",
-        "for tool in mkfs.ext4 mkfs.xfs blkid losetup modprobe; do command -v $tool || exit; done",
-    )
+    tools = "mkfs.ext4 mkfs.xfs blkid losetup modprobe nft ip ss arping setpriv"
+    buildah("run", container, "sh", "-c", f"for tool in {tools}; do command -v $tool || exit; done")
+    assert "NFS-Ganesha Release = V" in buildah("run", container, "/opt/weft/ganesha/ganesha.nfsd", "-v")
+    assert buildah("run", container, "ls", "/var/lib/apt/lists") == ""
     assert "SHA-256" in buildah("run", container, "weft", "demo")
