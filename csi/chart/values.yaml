@@ -40,6 +40,11 @@ agent:
   # the agent. See docs/operating/workloads.md.
   resources:
     requests: {cpu: "1", memory: 2Gi}
+  # Serve ReadWriteMany file systems, from a second privileged container in each agent's pod.
+  shares: true
+  # That container's resources. Empty requests 250m and 256Mi. If the agent has limits for both CPU and memory, empty is
+  # a request and a limit of 500m and 1Gi, so that a Guaranteed pod keeps its class.
+  shareResources: {}
 
 # It joins nodes, renews credentials, and makes drains and upgrades take turns. It runs only with agent.enabled.
 operator:

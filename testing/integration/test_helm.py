@@ -1,11 +1,13 @@
 """The Helm chart in a real API server. No kubelet runs, so its commands are tried by themselves."""
 
 import json
+import shutil
 import subprocess
 import urllib.request
 
 import pytest
-from conftest import PROGRAM, run, wait_until
+import yaml
+from conftest import PROGRAM, TOP, run, wait_until
 from kube_control_plane import CHART, IMAGES, ControlPlane
 
 CONTROLLER = "system:serviceaccount:weft:weft-controller"
@@ -125,6 +127,56 @@ def test_values_that_cannot_work_are_refused():
         ("volumeAttributesClasses.gold=null", "at least one parameter"),
     ]:
         assert remedy in run("helm", "template", CHART, *IMAGES, "--set", values, check=False).stderr
+
+
+def rendered_pod(template, *options, chart=CHART):
+    rendered = run("helm", "template", chart, *IMAGES, f"--show-only=templates/{template}.yaml", *options).stdout
+    (daemons,) = (own for own in yaml.safe_load_all(rendered) if own["kind"] == "DaemonSet")
+    return daemons["spec"]["template"]["spec"]
+
+
+def test_the_agents_pod_serves_shares_unless_they_are_off():
+    pod = rendered_pod("agents", "--set=driver.kubeletDirectory=/k")
+    agent, shares = pod["containers"]
+    assert (agent["name"], shares["args"][:2]) == ("agent", ["share", "serve"])
+    # The service finds the agent's socket by the network and the configuration's path.
+    assert pod["hostNetwork"] and agent["args"][1] in shares["args"]
+    assert agent["volumeMounts"][0] in shares["volumeMounts"]
+    assert shares["securityContext"]["privileged"] and "readinessProbe" not in shares
+    paths = {volume["name"]: volume.get("hostPath", {}).get("path") for volume in pod["volumes"]}
+    mounts = {paths[mount["name"]]: mount for mount in shares["volumeMounts"]}
+    assert {"/dev", "/lib/modules"} <= mounts.keys()
+    state = mounts["/k/plugins/csi.weft.io/shares"]
+    assert state["mountPropagation"] == "Bidirectional" and f"--state-dir={state['mountPath']}/state" in shares["args"]
+
+    without = rendered_pod("agents", "--set=agent.shares=false")
+    assert without["containers"] == [agent] and "share-" not in json.dumps(without["volumes"])
+
+
+def test_the_share_service_leaves_a_guaranteed_pod_its_class():
+    def resources(values):
+        return rendered_pod("agents", "--set", values)["containers"][1]["resources"]
+
+    for values in ["agent.resources=null", "agent.resources.limits.memory=4Gi"]:
+        assert list(resources(values)) == ["requests"]
+    fixed = resources("agent.resources.limits.cpu=1,agent.resources.limits.memory=2Gi")
+    assert fixed["requests"] == fixed["limits"] and set(fixed["limits"]) == {"cpu", "memory"}
+    assert resources("agent.shareResources.requests.cpu=2") == {"requests": {"cpu": 2}}
+
+
+def test_the_node_driver_mounts_shares_from_the_nodes_address():
+    pod = rendered_pod("node")
+    driver = pod["containers"][0]
+    assert pod["hostNetwork"] and driver["securityContext"]["privileged"]
+    assert "--node-address=$(NODE_IP)" in driver["args"]
+    assert {"name": "NODE_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.hostIP"}}} in driver["env"]
+
+
+def test_the_reused_values_of_the_previous_release_turn_shares_on(tmp_path):
+    # With --reuse-values, the earlier chart's values take the place of this chart's.
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    (chart / "values.yaml").write_text(run("git", "show", "1204ebcf:csi/chart/values.yaml", cwd=TOP).stdout)
+    assert rendered_pod("agents", chart=chart)["containers"][1] == rendered_pod("agents")["containers"][1]
 
 
 def test_only_a_secure_cluster_of_the_charts_own_agents_is_formed():

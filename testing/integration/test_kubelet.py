@@ -154,6 +154,13 @@ def test_a_pod_writes_to_a_cluster_that_the_chart_has_formed(kubernetes: Control
     assert re.fullmatch(r"[0-9a-f]{64}  /data/file", written)
     assert [volume["info"]["labels"] for volume in weft("volume", "list")] == [{"claim": "data", "namespace": "weft"}]
 
+    # The image lacks the programs for shares. The share service says so, and keeps running.
+    log = next(Path("/var/log/pods").glob("weft_weft-agent-*/shares/0.log"))
+    wait_until(lambda: "this node cannot serve shares" in log.read_text())
+    (pod,) = kubernetes.pods("agent").values()
+    (shares,) = (own for own in pod["status"]["containerStatuses"] if own["name"] == "shares")
+    assert shares["ready"] and shares["restartCount"] == 0
+
     # The only node can never be spared.
     guards = "--pod-selector=app.kubernetes.io/component=guard"
     drain = kubernetes.kubectl("drain", "node1", guards, "--timeout=8s", check=False)

@@ -53,6 +53,17 @@ timeoutSeconds: 10
 {{- dict "enabled" $enabled "forms" $forms | toJson }}
 {{- end }}
 
+{{- /* A pod is Guaranteed only if each of its containers has limits that equal its requests. The figures are guessed. */}}
+{{- define "weft.shareResources" -}}
+{{- $limits := (.Values.agent.resources | default dict).limits | default dict }}
+{{- $resources := dict "requests" (dict "cpu" "250m" "memory" "256Mi") }}
+{{- if and $limits.cpu $limits.memory }}
+{{- $fixed := dict "cpu" "500m" "memory" "1Gi" }}
+{{- $resources = dict "requests" $fixed "limits" $fixed }}
+{{- end }}
+{{- .Values.agent.shareResources | default $resources | toJson }}
+{{- end }}
+
 {{- define "weft.nobody" -}}
 {runAsNonRoot: true, runAsUser: 65534, runAsGroup: 65534, fsGroup: 65534, seccompProfile: {type: RuntimeDefault}}
 {{- end }}

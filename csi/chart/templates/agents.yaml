@@ -13,6 +13,8 @@
 {{- end }}
 {{- $generated := (include "weft.operator" . | fromJson).enabled | ternary (printf "%s-bootstrap" .Release.Name) "" }}
 {{- $bootstrap := .Values.agent.bootstrapSecret | default $generated }}
+{{- /* `helm upgrade --reuse-values` leaves out the values that an earlier chart lacked. */}}
+{{- $servesShares := ne (toString .Values.agent.shares) "false" }}
 {{- $readsRack := not (hasKey $config "rack") }}
 {{- if $readsRack }}
 {{- $global := printf "%s-%s-agent" .Release.Namespace .Release.Name }}
@@ -67,6 +69,7 @@ spec:
   template:
     metadata:
       labels: {{- include "weft.labels" (list . "agent") | nindent 8 }}
+      annotations: {kubectl.kubernetes.io/default-container: agent}
     spec:
       hostNetwork: true
       {{- if $readsRack }}
@@ -124,6 +127,7 @@ spec:
             - {name: bootstrap, mountPath: /etc/weft-bootstrap, readOnly: true}
             {{- end }}
       containers:
+        # The operator takes the first container for the agent.
         - name: agent
           image: {{ include "weft.image" . }}
           args: [agent, --config=/etc/weft/agent.toml]
@@ -150,6 +154,21 @@ spec:
             {{- range .Values.agent.volumeMounts }}
             - {{ toJson . }}
             {{- end }}
+        {{- if $servesShares }}
+        # It has no probe, since the pod of an agent that serves volumes has to stay ready.
+        - name: shares
+          image: {{ include "weft.image" . }}
+          # The configuration's path names the agent's socket. The service creates its directory, which only root can enter.
+          args: [share, serve, --config=/etc/weft/agent.toml, --state-dir=/var/lib/weft-share/state]
+          securityContext: {privileged: true}
+          resources: {{ include "weft.shareResources" . }}
+          volumeMounts:
+            - {name: configuration, mountPath: /etc/weft, readOnly: true}
+            # The next container removes the mounts and connections that a killed one has left.
+            - {name: share-state, mountPath: /var/lib/weft-share, mountPropagation: Bidirectional}
+            - {name: devices, mountPath: /dev}
+            - {name: share-modules, mountPath: /lib/modules, readOnly: true}
+        {{- end }}
       volumes:
         {{- range .Values.agent.volumes }}
         - {{ toJson . }}
@@ -157,6 +176,12 @@ spec:
         - {name: configuration, emptyDir: {}}
         - {name: data, hostPath: {path: {{ .Values.agent.dataDirectory | quote }}, type: DirectoryOrCreate}}
         - {name: devices, hostPath: {path: /dev}}
+        {{- if $servesShares }}
+        # Propagation needs a shared mount. The driver needs that of the kubelet's directory too.
+        {{- $state := printf "%s/plugins/%s/shares" .Values.driver.kubeletDirectory .Values.driver.name }}
+        - {name: share-state, hostPath: {path: {{ quote $state }}, type: DirectoryOrCreate}}
+        - {name: share-modules, hostPath: {path: /lib/modules}}
+        {{- end }}
         {{- with $bootstrap }}
         - {name: bootstrap, secret: {secretName: {{ quote . }}, defaultMode: 256}}
         {{- end }}

@@ -27,6 +27,7 @@ spec:
             - csi
             - --services=node
             - --node-name=$(NODE_NAME)
+            - --node-address=$(NODE_IP)
             - {{ printf "--endpoint=%s/csi.sock" $plugin | quote }}
             - {{ printf "--state-dir=%s/volumes" $plugin | quote }}
             - {{ printf "--driver-name=%s" .Values.driver.name | quote }}
@@ -42,6 +43,7 @@ spec:
             {{- end }}
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: NODE_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
           {{- if $metricsPort }}
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
           ports:
