@@ -26,13 +26,18 @@ const PAGES = new Map([
   ["volume list", { section: "volumes", action: "the list of volumes" }],
   ["volume detach", { section: "volumes", action: "“Detach” on volume", options: ["host"] }],
   ["volume delete", { section: "volumes", action: "“Delete” on volume" }],
+  ["share list", { section: "shares", action: "the list of shares" }],
+  ["share show", { section: "shares", action: "share" }],
+  ["share stop", { section: "shares", action: "“Stop” on share" }],
+  ["share resize", { section: "shares", action: "“Grow” on share", options: ["size"] }],
+  ["share set", { section: "shares", action: "“Set address” on share", options: ["address"] }],
   ["snapshot list", { section: "volumes", action: "the snapshots of volume" }],
   ["trash restore", { section: "trash", action: "“Restore” in the trash, on" }],
   ["trash purge", { section: "trash", action: "“Purge” in the trash, on" }],
 ]);
 
 /** The sections that have a page for each object. */
-const WITH_PAGES = ["nodes", "drives", "pools", "volumes"];
+const WITH_PAGES = ["nodes", "drives", "pools", "volumes", "shares"];
 
 /** @param {string} word */
 function shellWord(word) {

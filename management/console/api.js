@@ -37,7 +37,12 @@
  *   allowed_hosts: string[], connected_hosts: {host: string, nodes: string[]}[], snapshots: number,
  *   clone_of: string | null, guarantee?: boolean, room: string | null, encrypted: boolean, compression: string, io: Io | null, qos: Limits, labels: Record<string, string>,
  *   fast_pool: string | null, moving_from: string | null, may_fail: {intact: Strength, served: Strength} | null,
- *   protection: Protection | null, allows: string[], replication: string | null, pinned_to: string | null}} Volume
+ *   protection: Protection | null, allows: Operation[], share: boolean, replication: string | null, pinned_to: string | null}} Volume
+ * @typedef {"change" | "write" | "use" | "attach" | "move" | "export" | "schedule" | "flatten"} Operation
+ * @typedef {{network: string, read_only: boolean, trust_root: boolean, node: string | null}} ShareClient
+ * @typedef {{name: string, state: string, problem: string | null, pool: string, size_bytes: number, used_bytes: number | null,
+ *   address: string | null, port: number | null, mount: string | null, server: string | null, standbys: string[],
+ *   clients: ShareClient[], connected: string[]}} Share
  * @typedef {{name: string, created_at: number, exclusive_bytes: number | null, clones: string[], holds: string[],
  *   allowed_hosts: string[], internal: boolean}} Snapshot
  * @typedef {{volume: string, every_seconds: number, keep: number, last_at: number | null, selector: string | null}} SnapshotSchedule

@@ -18,6 +18,7 @@ import { overviewPage } from "./overview.js";
 import { poolPage, poolsPage } from "./pools.js";
 import { replicationsPage } from "./replications.js";
 import { mayAdminister, maySeeAllPools } from "./roles.js";
+import { sharePage, sharesPage } from "./shares.js";
 import { selectorSchedules, snapshotSchedules } from "./snapshot-schedules.js";
 import { trashPage } from "./trash.js";
 import { volumePage } from "./volume.js";
@@ -46,6 +47,7 @@ async function schedulesPage({ caller }) {
 const SECTIONS = new Map([
   ["", { title: "Overview", all: overviewPage }],
   ["volumes", { title: "Volumes", all: volumesPage, one: volumePage }],
+  ["shares", { title: "Shares", all: sharesPage, one: sharePage }],
   ["pools", { title: "Pools", all: poolsPage, one: poolPage }],
   ["schedules", { title: "Schedules", all: schedulesPage }],
   ["backups", { title: "Backups", all: backupsPage, one: backupsPage, isFor: mayAdminister }],

@@ -14,7 +14,7 @@ export function mayChangeVolumes(caller) {
 
 /**
  * Returns a test of whether the caller's role and the volume's kind allow an operation. The cluster lists the latter.
- * @param {Caller} caller @param {import("./api.js").Volume} volume @returns {(operation: string) => boolean}
+ * @param {Caller} caller @param {import("./api.js").Volume} volume @returns {(operation: import("./api.js").Operation) => boolean}
  */
 export function allowed(caller, { allows }) {
   return (operation) => mayChangeVolumes(caller) && allows.includes(operation);

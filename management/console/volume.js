@@ -14,6 +14,7 @@ import { labelsCard } from "./labels.js";
 import { link } from "./links.js";
 import { ownerButtons, protectionButtons } from "./placement.js";
 import { allowed, mayAdminister } from "./roles.js";
+import { usersOf } from "./shares.js";
 import { snapshotSchedules } from "./snapshot-schedules.js";
 import { callOn, readAgain, snapshotsCard } from "./snapshots.js";
 import { stateBadge } from "./volumes.js";
@@ -42,9 +43,12 @@ function remove(volume, snapshots, pool) {
     const [now, snapshotsNow, poolNow] = await Promise.all([readAgain(volume), list(`${target}/snapshots`), call("GET", path`/pools/${pool.name}`)]);
     if (poolNow.trash_seconds < pool.trash_seconds) throw new Error(`The trash of pool ${pool.name} was changed meanwhile. Nothing was deleted.`);
     // `force` would also cut hosts off.
-    const hosts = [now, ...snapshotsNow].flatMap(({ allowed_hosts }) => allowed_hosts);
+    const hosts = [...(now.share ? [] : [now]), ...snapshotsNow].flatMap(({ allowed_hosts }) => allowed_hosts);
     if (hosts.length > 0) throw new Error(`It is in use. Detach ${[...new Set(hosts)].join(", ")} first.`);
     if (lost > 0 && !value("snapshots")) throw new Error("It can only be deleted together with its snapshots.");
+    /** @type {import("./api.js").Share | false} */
+    const share = now.share && await call("GET", path`/shares/${now.name}`);
+    if (share && usersOf(share).length > 0) throw new Error(`It is in use. Unmount it on ${usersOf(share).join(", ")} first.`);
     await call("DELETE", `${target}?force=${lost > 0}`);
     location.hash = href("volumes");
   });
@@ -182,7 +186,7 @@ export async function volumePage({ caller, status, name }) {
     h("div", { class: "columns" }, storageCard(volume, may("change")), accessCard(volume, mayPlace ? ownerButtons(volume) : []), limitsCard(volume, may("change"))),
     protectionCard(volume, mayPlace ? protectionButtons(volume, status) : []),
     labelsCard(volume, may("change")),
-    hostsCard(volume, may("use")),
+    volume.share ? card("Share", paragraph("Machines mount this volume over NFS. ", h("a", { href: href("shares", name) }, "Open the share"))) : hostsCard(volume, may("attach")),
     snapshotsCard(volume, snapshots, caller),
     schedules(),
     backups(),

@@ -93,6 +93,50 @@ def test_an_operator_signs_in_and_manages_a_volume(cluster, page):
     expect(page.locator(".sign-in")).to_contain_text("has been revoked")
 
 
+def test_a_share_is_managed_and_says_why_it_is_not_served(cluster, page):
+    cluster.form()
+    sign_in(page, cluster.token, "shares")
+    expect(page.get_by_text("There are no shares yet.")).to_be_visible()
+    submit(page, "Create share", "Create", name="isos", size="1GiB", address="127.0.0.50")
+    refused(page, "cannot move between servers")
+    # A share that no machine may mount needs no server, so the call does not wait for one.
+    confirm(page, "Create", address="192.0.2.50")
+    title = page.get_by_role("heading", level=1)
+    expect(title).to_have_text("isos idle")
+    expect(card(page, "Share")).to_contain_text("mount -t nfs4 -o hard 192.0.2.50:/ /mnt/isos")
+    clients = card(page, "Allowed machines")
+    expect(clients).to_contain_text("No machine may mount it.")
+
+    # No share service runs. The change is made, and the dialogue says why it has no effect yet.
+    submit(clients, "Allow", networks="192.0.2.0/28")
+    refused(page, "the service weft-share does not run")
+    cancel(page)
+    expect(title).to_have_text("isos unavailable")
+    expect(card(page, "Share")).to_contain_text("the service weft-share does not run")
+    expect(row(clients, "192.0.2.0/28")).to_contain_text("read and write")
+    screenshot(page, "share")
+    follow(page, "Shares")
+    expect(title).to_have_text("Shares")
+    expect(row(page, "isos")).to_contain_text(re.compile(r"unavailable.*192\.0\.2\.50"))
+    follow(row(page, "isos"), "isos")
+    submit(row(clients, "192.0.2.0/28"), "Deny")
+    closed(page)
+    expect(title).to_have_text("isos idle")
+
+    submit(page, "Grow", size="2GiB")
+    closed(page)
+    expect(card(page, "Share")).to_contain_text(re.compile(r"2(\.0+)?\sGiB"))
+    assert cluster.weft("volume", "show", "isos")["info"]["size_bytes"] == 2 << 30
+    follow(card(page, "Share"), "isos")
+    expect(page.get_by_role("link", name="Open the share")).to_be_visible()
+    expect(page.get_by_role("button", name="Attach", exact=True)).to_have_count(0)
+    follow(page, "Open the share")
+    expect(title).to_have_text("isos idle")
+    submit(page, "Delete", confirmation="isos")
+    expect(page.get_by_text("There are no shares yet.")).to_be_visible()
+    assert cluster.weft("share", "list") == []
+
+
 def test_the_overview_follows_load_a_drain_and_the_loss_of_nodes(cluster, page):
     for number in range(1, 7):
         cluster.start(number, rack=f"rack{(number + 2) // 3}", drives=2)
@@ -680,6 +724,7 @@ def test_a_role_sees_only_the_pages_and_actions_that_it_may_use(cluster, page):
             | {"Schedule snapshots", "Change", "Remove", "Change labels"}
             | {"Rename", "Change storage", "Connect lines"},
         ),
+        "shares": ("Shares", set()),
         "pools": ("Pools", set()),
         "pools/default": ("Pool default", set()),
         "schedules": ("Schedules", {"Change", "Remove"}),
@@ -687,7 +732,7 @@ def test_a_role_sees_only_the_pages_and_actions_that_it_may_use(cluster, page):
         "nodes/n1": ("Node n1", set()),
         "drives/n1-drive0": ("Drive n1-drive0", set()),
     }
-    common = ["Overview", "Volumes", "Pools", "Schedules", "Replication", "Trash"]
+    common = ["Overview", "Volumes", "Shares", "Pools", "Schedules", "Replication", "Trash"]
     denied = []
     page.on("response", lambda response: response.status == 403 and denied.append(response.url))
     for role, options, pages in (
