@@ -19,7 +19,7 @@ use crate::request::{
     self, ADDRESSES, Busy, EXAMINED, RDMA_ADDRESSES, RECOVER, Reply, Result, SUBNQN, Sizes, Usage, invalid,
     page, required, status, status_with, unless_gone,
 };
-use crate::{deletion, inspection, names, snapshots, volumes};
+use crate::{deletion, inspection, names, shares, snapshots, volumes};
 
 const CAPABILITIES: [i32; 13] = [
     1,  // CREATE_DELETE_VOLUME
@@ -128,6 +128,11 @@ impl Controller for ControllerService {
         let volume = &self.volume(id).await?;
         let node =
             names::host_of_id(node).ok_or_else(|| Status::not_found(format!("node {node:?} not found")))?;
+        shares::check_usage(volume, &usage)?;
+        if volume.is_share {
+            let publish_context = shares::publish(&self.client, id, &node, &usage).await?;
+            return Ok(Response::new(ControllerPublishResponse { publish_context }));
+        }
         let plain = node.plain();
         // The node stays with a name that it is connected by, or for which an administrator keeps secrets.
         let is_plain = node == plain
@@ -202,6 +207,14 @@ impl Controller for ControllerService {
         let is_meant = |host: &&Nqn| {
             names::host_of_id(host.as_str()).is_some() && (node_id.is_empty() || Some(host.plain()) == node)
         };
+        if volume.as_ref().is_some_and(|volume| volume.is_share) {
+            unless_gone(
+                self.client
+                    .unpublish_share(volume_id, |node| is_meant(&node))
+                    .await,
+            )?;
+            return Ok(Response::new(Empty {}));
+        }
         for host in hosts.filter(is_meant).collect::<Vec<_>>() {
             unless_gone(self.client.detach_host(volume_id, host.as_str()).await)?;
         }
@@ -221,17 +234,20 @@ impl Controller for ControllerService {
         if volume_capabilities.is_empty() {
             return Err(invalid("the volume capabilities are missing"));
         }
-        self.volume(&volume_id).await?;
-        Ok(Response::new(match Usage::check_all(&volume_capabilities) {
-            Ok(()) => ValidateResponse {
-                confirmed: Some(Confirmed { volume_capabilities }),
-                message: String::new(),
+        let volume = self.volume(&volume_id).await?;
+        let check = |capability| shares::check_usage(&volume, &Usage::of(Some(capability))?);
+        Ok(Response::new(
+            match volume_capabilities.iter().try_for_each(check) {
+                Ok(()) => ValidateResponse {
+                    confirmed: Some(Confirmed { volume_capabilities }),
+                    message: String::new(),
+                },
+                Err(refusal) => ValidateResponse {
+                    confirmed: None,
+                    message: refusal.message().to_owned(),
+                },
             },
-            Err(refusal) => ValidateResponse {
-                confirmed: None,
-                message: refusal.message().to_owned(),
-            },
-        }))
+        ))
     }
 
     async fn list_volumes(&self, request: Request<ListVolumesRequest>) -> Reply<ListVolumesResponse> {
@@ -311,7 +327,8 @@ impl Controller for ControllerService {
                 .ok_or_else(|| invalid("the capacity range is missing"))?,
         ))?;
         let _claim = self.busy.claim(id)?;
-        let before = self.volume(id).await?.size_bytes;
+        let volume = self.volume(id).await?;
+        let before = volume.size_bytes;
         let size = if before >= *sizes.0.start() {
             before
         } else {
@@ -327,10 +344,10 @@ impl Controller for ControllerService {
                     _ => status(error),
                 })?;
         }
-        // A raw device needs the node too, because a loop device does not follow by itself.
+        // A raw device needs the node too, because a loop device does not follow by itself. A share grows on its server alone.
         Ok(Response::new(ControllerExpandResponse {
             capacity_bytes: size as i64,
-            node_expansion_required: true,
+            node_expansion_required: !volume.is_share,
         }))
     }
 

@@ -46,7 +46,8 @@ pub(crate) async fn delete(client: &Client, id: &str) -> Result<()> {
     if let Some(volume) = known.iter().find(|volume| volume.name == id)
         && names::before_deletion(id).is_none()
     {
-        if let Some(host) = volume.allowed_hosts.first() {
+        let hosts = volume.allowed_hosts.iter().filter(|_| !volume.is_share);
+        if let Some(host) = hosts.chain(&volume.share_nodes).next() {
             return Err(Status::failed_precondition(format!(
                 "volume {id} is in use by {host}"
             )));

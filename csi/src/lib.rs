@@ -15,6 +15,7 @@ mod node;
 mod parameters;
 mod proof;
 mod request;
+mod shares;
 mod snapshots;
 mod staging;
 mod volumes;
@@ -61,6 +62,8 @@ pub struct Driver {
     pub node: Option<(String, Host)>,
     /// For a node whose kernel cannot prove a secret: its addresses. Empty for all addresses of the machine.
     pub node_addresses: Vec<Network>,
+    /// For the node service: the address from which it mounts shares.
+    pub share_address: Option<std::net::Ipv4Addr>,
 }
 
 /// The file, beside the socket, with the node's private key. A kubelet keeps that directory over a reboot.
@@ -81,6 +84,7 @@ impl Driver {
                     host,
                     &socket.with_file_name(KEY_FILE),
                     self.node_addresses,
+                    self.share_address,
                     self.digests,
                 )
             })
@@ -102,10 +106,11 @@ impl Driver {
         // Whoever connects can mount and delete volumes.
         std::fs::set_permissions(socket, std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
         tracing::info!(socket = %socket.display(), "CSI driver is listening");
-        let repaired = host.clone();
+        let repaired = host.clone().zip(node.as_ref().map(node::NodeService::claims));
         let repairer = async {
             match repaired {
-                Some(host) => tokio::select! {
+                Some((host, claims)) => tokio::select! {
+                    never = shares::keep_following(claims), if self.share_address.is_some() => never,
                     never = node::keep_repairing(Arc::clone(&host)) => never,
                     never = node::keep_trimming(host) => never,
                 },

@@ -11,6 +11,7 @@ use weft_client::values::{Kind, Network};
 use weft_host::{Host, Repairer, Target, check, filesystem, loop_device, mounts, trim};
 use weft_proto::fabrics::TransportType;
 use weft_proto::tcp::Digests;
+use weft_share::Claims;
 
 use crate::proof::{Access, NodeIdentity};
 use crate::proto::node_server::Node;
@@ -18,7 +19,7 @@ use crate::proto::*;
 use crate::request::{
     self, ADDRESSES, Busy, RDMA_ADDRESSES, Reply, Result, SUBNQN, Sizes, Usage, failed, invalid, required,
 };
-use crate::{names, staging};
+use crate::{names, shares, staging};
 
 const CAPABILITIES: [i32; 5] = [
     1, // STAGE_UNSTAGE_VOLUME
@@ -35,6 +36,7 @@ pub(crate) struct NodeService {
     digests: Option<Digests>,
     identity: NodeIdentity,
     host: Arc<Host>,
+    claims: Arc<Claims>,
     busy: Busy,
 }
 
@@ -74,6 +76,7 @@ impl NodeService {
         host: Arc<Host>,
         key_file: &Path,
         mut addresses: Vec<Network>,
+        share_address: Option<std::net::Ipv4Addr>,
         digests: Option<Digests>,
     ) -> anyhow::Result<Self> {
         anyhow::ensure!(!name.is_empty(), "the node's name is empty");
@@ -86,11 +89,26 @@ impl NodeService {
             addresses.sort();
         }
         Ok(Self {
-            identity: NodeIdentity::load(names::host(name), key_file, is_bound.then_some(addresses))?,
+            identity: NodeIdentity::load(
+                names::host(name),
+                key_file,
+                is_bound.then_some(addresses),
+                share_address,
+            )?,
+            claims: Arc::new(Claims::open(host.directory())?),
             host,
             digests,
             busy: Busy::default(),
         })
+    }
+
+    pub(crate) fn claims(&self) -> Arc<Claims> {
+        Arc::clone(&self.claims)
+    }
+
+    /// Returns the node's shares if the volume `id` is staged as one.
+    fn as_share(&self, id: &str) -> Option<Arc<Claims>> {
+        self.claims.has(id).then(|| self.claims())
     }
 
     /// Runs blocking `work` on a volume. The claim lasts as long as the work, even if the caller gives up.
@@ -254,6 +272,42 @@ fn publish(host: &Host, id: &str, staging: &Path, target: &Path, usage: &Usage) 
     }
 }
 
+fn filesystem_usage(path: &Path) -> Result<Vec<VolumeUsage>> {
+    let usage = |unit: Unit, [total, free, available]: [u64; 3]| VolumeUsage {
+        total: total as i64,
+        used: total.saturating_sub(free) as i64,
+        available: available as i64,
+        unit: unit.into(),
+    };
+    let found = rustix::fs::statvfs(path).map_err(failed)?;
+    let bytes = [found.f_blocks, found.f_bfree, found.f_bavail].map(|blocks| blocks * found.f_frsize);
+    Ok(vec![
+        usage(Unit::Bytes, bytes),
+        usage(Unit::Inodes, [found.f_files, found.f_ffree, found.f_favail]),
+    ])
+}
+
+fn share_statistics(claims: &Claims, id: &str, path: &Path) -> Result<VolumeStats> {
+    if !mounts::is_mount_point(path).map_err(failed)? {
+        return Err(Status::not_found(format!(
+            "volume {id:?} is not mounted at {path:?}"
+        )));
+    }
+    let problem = claims.problem(id);
+    Ok(VolumeStats {
+        // The question would wait for the server.
+        usage: if problem.is_some() {
+            Vec::new()
+        } else {
+            filesystem_usage(path)?
+        },
+        volume_condition: Some(VolumeCondition {
+            abnormal: problem.is_some(),
+            message: problem.unwrap_or_else(|| "the share is mounted".to_owned()),
+        }),
+    })
+}
+
 fn statistics(host: &Host, id: &str, path: &Path) -> Result<VolumeStats> {
     let device = device_at(host, id, path)?;
     let failure = if is_device(path) {
@@ -275,12 +329,6 @@ fn statistics(host: &Host, id: &str, path: &Path) -> Result<VolumeStats> {
             problems.join("; ")
         },
     };
-    let usage = |unit: Unit, [total, free, available]: [u64; 3]| VolumeUsage {
-        total: total as i64,
-        used: total.saturating_sub(free) as i64,
-        available: available as i64,
-        unit: unit.into(),
-    };
     let usage = if is_device(path) {
         let total = mounts::device_bytes(&device).map_err(failed)? as i64;
         vec![VolumeUsage {
@@ -289,21 +337,11 @@ fn statistics(host: &Host, id: &str, path: &Path) -> Result<VolumeStats> {
             ..VolumeUsage::default()
         }]
     } else {
-        let found = match rustix::fs::statvfs(path) {
+        match filesystem_usage(path) {
             // An error would keep the condition from the caller.
-            Err(_) if is_dead => {
-                return Ok(VolumeStats {
-                    usage: Vec::new(),
-                    volume_condition: Some(condition),
-                });
-            }
-            found => found.map_err(failed)?,
-        };
-        let bytes = [found.f_blocks, found.f_bfree, found.f_bavail].map(|blocks| blocks * found.f_frsize);
-        vec![
-            usage(Unit::Bytes, bytes),
-            usage(Unit::Inodes, [found.f_files, found.f_ffree, found.f_favail]),
-        ]
+            Err(_) if is_dead => Vec::new(),
+            found => found?,
+        }
     };
     Ok(VolumeStats {
         usage,
@@ -330,6 +368,20 @@ impl Node for NodeService {
             absolute("staging_target_path", &request.staging_target_path)?,
         );
         let usage = Usage::of(request.volume_capability.as_ref())?;
+        if let Some(claim) = shares::claim_of(&request.publish_context)? {
+            let (_, mut options) = usage
+                .filesystem
+                .ok_or_else(|| invalid("a share is not a block device"))?;
+            options.extend(usage.is_read_only.then(|| "ro".to_owned()));
+            let claims = self.claims();
+            let stage = move |_: &Host, id: &str| {
+                claims
+                    .stage(id, claim, &path, &options)
+                    .map(|()| Empty {})
+                    .map_err(failed)
+            };
+            return self.work_on(id, id, stage).await;
+        }
         let target = self.target(request, &usage)?;
         let context = staging::Context::of(&request.publish_context);
         self.work_on(id, id, move |host, id| {
@@ -344,7 +396,11 @@ impl Node for NodeService {
             required("volume_id", &request.volume_id)?,
             absolute("staging_target_path", &request.path)?,
         );
+        let share = self.as_share(id);
         let unstage = move |host: &Host, id: &str| {
+            if let Some(claims) = share {
+                return claims.unstage(id, &path).map(|()| Empty {});
+            }
             let _paused = trim::pause(host, id);
             mounts::unmount(&path)?;
             if let Some(device) = host.device(id) {
@@ -375,7 +431,11 @@ impl Node for NodeService {
         usage.is_read_only |= request.readonly;
         let staging = absolute("staging_target_path", &request.staging_target_path);
         let staging = staging.map_err(|missing| Status::failed_precondition(missing.message()))?;
+        let is_share = self.claims.has(id);
         self.work_on(id, id, move |host, id| {
+            if is_share {
+                return shares::show(id, &staging, &target, &usage).map(|()| Empty {});
+            }
             publish(host, id, &staging, &target, &usage).map(|()| Empty {})
         })
         .await
@@ -387,8 +447,10 @@ impl Node for NodeService {
             required("volume_id", &request.volume_id)?,
             absolute("target_path", &request.path)?,
         );
-        let unpublish = move |_: &Host, _: &str| {
-            mounts::unmount(&target)
+        let claims = self.claims();
+        let unpublish = move |_: &Host, id: &str| {
+            claims
+                .unmount(id, &target)
                 .and_then(|()| mounts::remove(&target))
                 .map_err(failed)
         };
@@ -403,9 +465,15 @@ impl Node for NodeService {
             PathBuf::from(required("volume_path", &request.path)?),
         );
         // It changes nothing, so it keeps only its like away, which would pile up behind a volume that hangs.
-        self.work_on(&format!("{id} at {}", request.path), id, move |host, id| {
-            statistics(host, id, &path)
-        })
+        let share = self.as_share(id);
+        self.work_on(
+            &format!("{id} at {}", request.path),
+            id,
+            move |host, id| match share {
+                Some(claims) => share_statistics(&claims, id, &path),
+                None => statistics(host, id, &path),
+            },
+        )
         .await
     }
 

@@ -2,9 +2,11 @@
 //!
 //! The node service has no credential, and all that the controller tells it is stored in Kubernetes' API. So each node has a
 //! private key. Its ID is the public name of a host NQN with that key, and ends with what the node can prove: `:to-KEY` for a
-//! secret that is sealed to `KEY`, or `:at-ADDRESS+ADDRESS` for a kernel without authentication.
+//! secret that is sealed to `KEY`, or `:at-ADDRESS+ADDRESS` for a kernel without authentication. Before that end, `:on-ADDRESS`
+//! states the address from which the node mounts shares.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::path::Path;
 
 use anyhow::Context as _;
@@ -19,6 +21,7 @@ use crate::request::{Result, invalid};
 
 const SEALED_TO: &str = ":to-";
 const BOUND_AT: &str = ":at-";
+const MOUNTS_FROM: &str = ":on-";
 
 /// The key, in a publish context, of the host's public name. Without it the node connects under its plain name.
 const HOST: &str = "hostnqn";
@@ -44,7 +47,12 @@ pub(crate) struct Access {
 
 impl NodeIdentity {
     /// Reads the node's key from `key_file`, or makes one. A node that cannot prove a secret has its `addresses`.
-    pub(crate) fn load(plain: Nqn, key_file: &Path, addresses: Option<Vec<Network>>) -> anyhow::Result<Self> {
+    pub(crate) fn load(
+        plain: Nqn,
+        key_file: &Path,
+        addresses: Option<Vec<Network>>,
+        share_address: Option<Ipv4Addr>,
+    ) -> anyhow::Result<Self> {
         if !key_file
             .try_exists()
             .with_context(|| format!("cannot read {}", key_file.display()))?
@@ -68,11 +76,14 @@ impl NodeIdentity {
             }
         };
         // An NQN has 223 bytes. Beside a very long name there is room only for the key.
-        let mut names = suffixes
-            .iter()
-            .map(String::as_str)
-            .chain([""])
-            .map(|suffix| plain.with_key(&seed, suffix));
+        let on = share_address
+            .map(|address| format!("{MOUNTS_FROM}{address}"))
+            .unwrap_or_default();
+        let with_address = suffixes.iter().map(|proof| format!("{on}{proof}"));
+        let mut names = with_address
+            .chain(suffixes.iter().cloned())
+            .chain([on.clone(), String::new()])
+            .map(|suffix| plain.with_key(&seed, &suffix));
         let id = names
             .find_map(std::result::Result::ok)
             .context("the node's name is too long")?
@@ -120,9 +131,24 @@ impl NodeIdentity {
     }
 }
 
+/// Splits the end of an ID into the address from which the node mounts shares, and what the node can prove.
+fn split_suffix(id: &Nqn) -> (Option<Ipv4Addr>, &str) {
+    let suffix = id.keyed_suffix().unwrap_or_default();
+    let Some(rest) = suffix.strip_prefix(MOUNTS_FROM) else {
+        return (None, suffix);
+    };
+    let (address, proof) = rest.split_at(rest.find(':').unwrap_or(rest.len()));
+    (address.parse().ok(), proof)
+}
+
+/// Returns the address from which the node with the ID `id` mounts shares.
+pub(crate) fn address_of(id: &Nqn) -> Option<Ipv4Addr> {
+    split_suffix(id).0
+}
+
 /// Returns what the node with the ID `id` can prove.
 pub(crate) fn authentication(id: &Nqn) -> Authentication {
-    let suffix = id.keyed_suffix().unwrap_or_default();
+    let (_, suffix) = split_suffix(id);
     if suffix.starts_with(SEALED_TO) {
         return Authentication::Secret;
     }
@@ -144,9 +170,7 @@ pub(crate) fn add_to_context(
     context: &mut BTreeMap<String, String>,
 ) -> Result<()> {
     let host = &attached.host;
-    let recipient = host
-        .keyed_suffix()
-        .and_then(|suffix| suffix.strip_prefix(SEALED_TO));
+    let recipient = split_suffix(host).1.strip_prefix(SEALED_TO);
     context.insert(HOST.to_owned(), host.as_str().to_owned());
     for (kind, key) in SEALED
         .into_iter()
@@ -178,10 +202,17 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let load = |name: &str, file: &str, addresses: Option<&[&str]>| {
             let addresses = addresses.map(|texts| texts.iter().map(|text| text.parse().unwrap()).collect());
-            NodeIdentity::load(names::host(name), &directory.path().join(file), addresses).unwrap()
+            NodeIdentity::load(
+                names::host(name),
+                &directory.path().join(file),
+                addresses,
+                Some(Ipv4Addr::new(10, 0, 0, 9)),
+            )
+            .unwrap()
         };
         let node = load("n1", "key", None);
         assert_eq!(authentication(node.id()), Authentication::Secret);
+        assert_eq!(address_of(node.id()), Some(Ipv4Addr::new(10, 0, 0, 9)));
         assert_eq!(load("n1", "key", None).id(), node.id());
         assert_eq!(names::host_of_id(node.id().as_str()), Some(node.id().clone()));
 

@@ -118,11 +118,6 @@ impl Usage {
         };
         let filesystem = match (&capability.block, &capability.mount) {
             (Some(_), None) => None,
-            (None, Some(_)) if is_multi_node && !is_read_only => {
-                return Err(invalid(
-                    "two nodes would corrupt a file system; use ReadWriteOnce, or volumeMode Block",
-                ));
-            }
             (None, Some(mount))
                 if mount.fs_type.is_empty() || filesystem::TYPES.contains(&&*mount.fs_type) =>
             {
@@ -143,6 +138,11 @@ impl Usage {
             is_read_only,
             is_exclusive: mode == Mode::SingleNodeSingleWriter,
         })
+    }
+
+    /// Whether several nodes write the file system, which therefore has to be a share.
+    pub(crate) fn needs_share(&self) -> bool {
+        self.filesystem.is_some() && self.is_multi_node && !self.is_read_only
     }
 
     /// Whether several nodes read the file system, and expect its journal to have been replayed.

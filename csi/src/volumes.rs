@@ -9,7 +9,7 @@ use weft_message::Reason;
 use crate::parameters::{Parameters, claim_labels};
 use crate::proto::{self, ContentSource, CreateVolumeRequest, VolumeCondition, VolumeEntry, VolumeStatus};
 use crate::request::{Result, Sizes, Usage, invalid, status, status_with};
-use crate::{inspection, names, snapshots};
+use crate::{inspection, names, shares, snapshots};
 
 /// The size of a volume whose request names none.
 const DEFAULT_BYTES: u64 = 1 << 30;
@@ -80,7 +80,9 @@ fn mountable_sizes(usages: &[Usage], sizes: &Sizes, has_source: bool) -> Result<
     let mut least = *sizes.0.start();
     let most = *sizes.0.end();
     for (kind, _) in usages.iter().filter_map(|usage| usage.filesystem.as_ref()) {
-        let kind = if kind.is_empty() {
+        let kind = if usages.iter().any(Usage::needs_share) {
+            "xfs"
+        } else if kind.is_empty() {
             filesystem::TYPES[0]
         } else {
             kind
@@ -162,7 +164,14 @@ pub(crate) async fn create(
     let existing = named(&volumes, name);
     let mut spec = match source {
         Some((volume, snapshot)) => {
-            if existing.is_none() {
+            // The source of a snapshot may be a deleted volume that is kept for its snapshots.
+            let original = named(&volumes, volume);
+            if let Some(original) = original {
+                usages
+                    .iter()
+                    .try_for_each(|usage| shares::check_usage(original, usage))?;
+            }
+            if existing.is_none() && original.is_none_or(|original| !original.is_share) {
                 let contents = snapshot.map_or(volume.to_owned(), |snapshot| format!("{volume}@{snapshot}"));
                 check_source_type(client, &usages, &contents).await?;
             }
@@ -181,6 +190,7 @@ pub(crate) async fn create(
         None => VolumeSpec::new(name, 0),
     };
     spec.options.overlay(&parameters.options);
+    spec.options.is_share |= usages.iter().any(Usage::needs_share);
     if parameters.options.geometry.is_none() && source.is_some() {
         client.raise_to_pool_parity(&mut spec).await.map_err(status)?;
     }
@@ -240,6 +250,7 @@ pub(crate) fn entry(
     let hosts = info
         .allowed_hosts
         .iter()
+        .chain(details.volume.share_nodes())
         .filter_map(|host| names::host_of_id(host.as_str()))
         .map(|host| ids.get(&host).cloned().unwrap_or(host));
     let protection = info.protection.as_ref();

@@ -228,6 +228,10 @@ codes! {
     ReplicationFailing = "replication_failing", "replications that do not work";
     ReplicationBehind = "replication_behind", "replications that have missed a recovery point";
     ReplicationPointOld = "replication_point_old", "replications whose other site has stopped copying";
+    ShareUnavailable = "share_unavailable", "shares that are not served";
+    ShareImpaired = "share_impaired", "shares that are served, and have a fault";
+    ShareWithoutStandby = "share_without_standby", "shares that no other node could take over";
+    ShareNearlyFull = "share_nearly_full", "shares whose file system is nearly full";
     AdapterDown = "adapter_down", "managed adapters that do not accept connections";
     ReceiverFailing = "receiver_failing", "receivers that cannot be notified";
     NoTiebreaker = "no_tiebreaker", "the cluster has two servers and no witness, so no volume fails over if this voter fails";
@@ -304,6 +308,7 @@ impl Code {
         Self::ReplicationFailing,
         Self::ReplicationBehind,
         Self::ReplicationPointOld,
+        Self::ShareNearlyFull,
         Self::AdapterDown,
         Self::ReceiverFailing,
         Self::NoTiebreaker,

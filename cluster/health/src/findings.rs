@@ -54,7 +54,7 @@ fn causes_of_the_same_subject(code: Code) -> &'static [Code] {
         | C::OutageCapacity
         | C::PoolFullSoon
         | C::SharedOvercommitted => &[C::PoolFull, C::PoolNearlyFull],
-        C::ScheduleStalled | C::ScrubOverdue | C::BackupFailed => UNSERVED,
+        C::ScheduleStalled | C::ScrubOverdue | C::BackupFailed | C::ShareUnavailable => UNSERVED,
         C::BackupOverdue => &[C::BackupFailed],
         C::ReplicationBehind => &[C::ReplicationFailing],
         _ => &[],

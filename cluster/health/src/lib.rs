@@ -24,6 +24,7 @@ mod rooms;
 mod secrets;
 mod security;
 mod services;
+mod shares;
 mod shutdown;
 mod tiers;
 mod tolerance;
@@ -55,6 +56,7 @@ pub use check::{Check, Code, SUBJECTS_MAX, Severity};
 pub use dedup::Savings;
 pub use findings::CheckGroup;
 pub use outage::missing_spare;
+pub use shares::{ShareStatus, Shares};
 pub use tiers::TierStatus;
 pub use tolerance::Tolerance;
 pub use watcher::{SETTLE, Watcher};
@@ -128,6 +130,9 @@ pub struct ClusterHealth {
     /// What each volume has achieved and has been promised. Empty without a leader, and under a leader of an older release.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub protection: BTreeMap<VolumeId, Protection>,
+    /// The shares that should be served. Empty without a leader.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub shares: Shares,
 }
 
 /// The health and the activity of one volume.
@@ -228,6 +233,7 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
     services::check_doubts(map, &mut found);
     backups::check(map, reports, unix_now, &mut found);
     replication::check(map, reports, unix_now, &mut found);
+    let shares = shares::assess(map, &all, reports, &mut found);
     let outage = Outage {
         map,
         used_mib: &|drive| Some(state.used_mib(drive)),
@@ -251,6 +257,7 @@ pub fn assess(state: &ClusterState, reports: &Reports, raft: &RaftView, unix_now
         tiers,
         savings,
         protection,
+        shares,
         clock_offsets: clocks.offsets,
         ..ClusterHealth::new(found, volumes, pools)
     }
@@ -277,8 +284,10 @@ pub fn assess_scope(
         let pools = map.pools.values().filter(|_| scope.has_pools);
         let mut pools = BTreeMap::from_iter(pools.map(|pool| (pool.id, state.pool_capacity(pool, reports))));
         growth::forecast(state, &mut pools, unix_now);
+        let shares = shares::assess(map, &chosen, reports, &mut found);
         ClusterHealth {
             protection,
+            shares,
             ..ClusterHealth::new(found, volumes, pools)
         }
     };
@@ -377,6 +386,7 @@ impl ClusterHealth {
             tiers: BTreeMap::new(),
             savings: BTreeMap::new(),
             protection: BTreeMap::new(),
+            shares: Shares::default(),
         }
     }
 }

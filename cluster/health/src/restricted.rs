@@ -20,6 +20,7 @@ impl ClusterHealth {
         let own = |id: &_| map.volumes.get(id).filter(|volume| pools.contains(&volume.pool));
         self.volumes.retain(|id, _| own(id).is_some());
         self.protection.retain(|id, _| own(id).is_some());
+        self.shares.statuses.retain(|id, _| own(id).is_some());
         self.pools.retain(|pool, _| pools.contains(pool));
 
         let mut found = Findings::default();
@@ -38,6 +39,20 @@ impl ClusterHealth {
                 VolumeHealth::Lost => (Code::VolumeLost, Severity::Error),
             };
             found.add(code, severity, &map.volumes[id].name, "", ACTION);
+        }
+        let failing = self
+            .shares
+            .statuses
+            .iter()
+            .filter(|(_, status)| !status.is_serving && status.problem.is_some());
+        for (id, _) in failing {
+            found.add(
+                Code::ShareUnavailable,
+                Severity::Error,
+                &map.volumes[id].name,
+                "",
+                ACTION,
+            );
         }
         let is_own = |volume: &Volume| pools.contains(&volume.pool);
         protection::check_gaps(map, &self.protection, is_own, &mut found);

@@ -21,6 +21,7 @@ use weft_state::{ClusterMap, ClusterState, Command};
 use super::eviction::Evictions;
 use super::fitness::{FitnessTimers, unreachable_nodes};
 use super::last_copies;
+use super::shares::Shares;
 use super::split::Split;
 use super::stalls::Stalls;
 use super::timers::{Resumption, Ticker};
@@ -49,6 +50,7 @@ pub struct DrivePolicy {
     fitness: FitnessTimers,
     evictions: Evictions,
     transfers: Transfers,
+    shares: Shares,
     resumption: Resumption,
     /// The time of the first decision.
     began: Option<Duration>,
@@ -92,6 +94,7 @@ impl DrivePolicy {
         lend(&mut |state| resume = self.follow_shutdown(now, &state.map, reports));
         step(&mut |state| self.decide_on_drives(now, state, reports));
         step(&mut |state| self.replace_unfit_owners(now, state, reports));
+        step(&mut |state| self.shares.decide(now, &state.map, reports));
         step(&mut |state| self.stalls.decide(now, &state.map, reports));
         step(&mut |state| finish_separations(state, reports).collect());
         step(&mut |state| state.soundness_updates(reports));

@@ -27,6 +27,7 @@ mod fitness;
 pub(crate) mod heard;
 mod last_copies;
 mod roster;
+mod shares;
 mod split;
 mod stalls;
 mod timers;

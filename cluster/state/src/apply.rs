@@ -181,6 +181,7 @@ impl ClusterState {
             Command::SetFabricEndpoints { by, endpoints } => self.set_fabric_endpoints(by, endpoints),
             Command::Secret(command) => self.change_secrets(command),
             Command::Shutdown(command) => Ok(self.change_shutdown(command)),
+            Command::Share(command) => self.change_share(command),
             Command::Stop(command) => self.change_stop(command),
             Command::Notify(command) => self.change_notifications(command),
             Command::Host(command) => self.change_hosts(command),

@@ -15,6 +15,7 @@ pub(crate) mod recovery;
 pub(crate) mod replication;
 pub(crate) mod security;
 pub(crate) mod services;
+pub(crate) mod shares;
 mod table;
 
 use std::collections::BTreeSet;
@@ -426,6 +427,8 @@ pub enum Command {
     Shutdown(ShutdownCommand),
     /// A command with the role of its sender. Only the leader proposes it. Level 8.
     Authored(Author, Box<Command>),
+    /// Changes a share. Level 9.
+    Share(shares::ShareCommand),
 }
 
 /// A drive as its label describes it.

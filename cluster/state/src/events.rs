@@ -12,6 +12,7 @@ mod salvage;
 mod secrets;
 mod security;
 mod services;
+mod shares;
 #[cfg(test)]
 mod tests;
 

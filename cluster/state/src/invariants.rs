@@ -23,6 +23,7 @@ use crate::services::replication::{replicas_are_consistent, replicas_keep_a_comp
 use crate::services::{
     bases_outlive_their_clones, held_snapshots_stay, selected_schedules_are_current, services_are_consistent,
 };
+use crate::shares::{former_servers_are_detached, shares_have_one_server};
 use crate::state::sums::the_sums_are_current;
 use crate::stops::one_caller_holds_a_stop;
 use crate::tiers::spreads_are_current;
@@ -70,6 +71,7 @@ pub fn violations(state: &ClusterState) -> Vec<Violation> {
         open_chunks_are_limited,
         the_sums_are_current,
         slots_are_unique,
+        shares_have_one_server,
         roots_are_uncovered,
     ]
     .into_iter()
@@ -95,6 +97,7 @@ pub fn violations_between(before: &ClusterState, after: &ClusterState) -> Vec<Vi
         one_caller_holds_a_stop,
         grants_survive_a_server,
         only_a_salvage_ends_a_wait,
+        former_servers_are_detached,
     ]
     .into_iter()
     .flat_map(|invariant| invariant(before, after))

@@ -127,6 +127,8 @@ features! {
         Updates,
         /// A replication and its credential follow a selector.
         ReplicationSelectors,
+        /// A volume can be a share, which one server at a time exports over NFS.
+        Shares,
     }
 }
 

@@ -21,7 +21,7 @@
 //! - [`recovery`]: noticing that the state is older than the drives, and restoring it from them;
 //! - [`security`]: who may call a secure cluster; [`hosts`], [`secrets`]: who may use a volume, and how they prove it;
 //! - [`rule`]: which drives a band may use together; [`classes`]: which drives a pool takes; [`tiers`]: fast pools and moves;
-//! - [`rooms`]: clusters of two rooms or two servers;
+//! - [`rooms`]: clusters of two rooms or two servers; [`shares`]: volumes that a server exports over NFS;
 //! - [`admission`], [`reserve`], [`capacity`]: who gets a pool's space, and how much hosts can write;
 //! - [`notifications`]: the findings that the history has, and the receivers that are told of them;
 //! - [`events`]: the cluster's recent history; [`report`]: what agents tell the leader outside the log;
@@ -69,6 +69,7 @@ pub mod secrets;
 pub mod security;
 pub mod services;
 pub mod settings;
+pub mod shares;
 pub mod shutdown;
 pub mod space;
 pub mod stops;

@@ -19,6 +19,7 @@ pub(crate) mod schedules;
 pub(crate) mod scrub;
 pub(crate) mod security;
 pub(crate) mod services;
+pub(crate) mod share;
 pub(crate) mod time_of_day;
 mod trail;
 pub(crate) mod volume;

@@ -161,6 +161,9 @@ pub struct AgentStatus {
     /// The managed adapters that this agent probes and cannot connect to, by name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub silent_adapters: BTreeMap<String, Symptom>,
+    /// The report of this server's share service, if one runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub share_service: Option<crate::shares::ShareService>,
 }
 
 /// How long an agent remembers a stall.

@@ -77,6 +77,8 @@ pub enum Listing {
     Stores,
     /// The members of all replications.
     Replicated,
+    /// The shares that users see. Level 9.
+    Shares,
 }
 
 impl Page {
@@ -105,6 +107,7 @@ impl Page {
                 volume.allows(Operation::List) && selectors.all(|one| one.matches(&volume.services.labels))
             }
             Listing::Replicated => volume.services.replication.is_some(),
+            Listing::Shares => volume.share().is_some() && volume.allows(Operation::List),
             _ if !volume.allows(Operation::Maintain) => false,
             Listing::Flattening => volume.is_flattening(),
             Listing::Moving => volume.tiers.is_displaced || volume.tiers.next_pool.is_some(),

@@ -16,6 +16,7 @@ use weft_proto::units::MIB;
 
 use crate::labels::{self, IN_DOUBT, Labels};
 use crate::map::Volume;
+use crate::shares::SHARE_BYTES_MIN;
 use crate::{ClusterMap, ClusterState, Level, Refusal, Reply, names};
 
 pub use crate::map::options::StoredOptions;
@@ -49,6 +50,8 @@ pub struct VolumeOptions {
     pub guarantee: Option<bool>,
     /// The rack in which the volume prefers its owner. The empty name stands for any rack.
     pub room: Option<String>,
+    /// Whether the volume is a [share](crate::shares). Only the creation of a share sets this, and its copies are shares too.
+    pub is_share: bool,
 }
 
 impl From<&StoredOptions> for VolumeOptions {
@@ -57,11 +60,13 @@ impl From<&StoredOptions> for VolumeOptions {
             no_flatten,
             guarantee,
             room,
+            share,
         } = stored.clone();
         Self {
             no_flatten,
             guarantee,
             room,
+            is_share: share,
             ..Self::default()
         }
     }
@@ -110,6 +115,7 @@ impl VolumeOptions {
             no_flatten: self.no_flatten,
             guarantee: self.guarantee,
             room: self.room.clone(),
+            share: self.is_share,
         }
     }
 
@@ -157,6 +163,7 @@ impl VolumeOptions {
             // A restore must not fail for space that its data does not need.
             guarantee: how.pass(self.guarantee, &[Move]),
             room: how.pass(self.room, &[Clone, Move]),
+            is_share: how.pass(self.is_share, &[Clone, Restore, Move]),
         }
     }
 
@@ -176,6 +183,7 @@ impl VolumeOptions {
             no_flatten,
             guarantee,
             room,
+            is_share,
         } = chosen;
         let has_other_pool = pool.is_some() && *pool != self.pool;
         if has_other_pool {
@@ -188,6 +196,7 @@ impl VolumeOptions {
         self.size_bytes = size_bytes.or(self.size_bytes);
         self.block_bytes = block_bytes.or(self.block_bytes);
         self.encrypt |= encrypt;
+        self.is_share |= is_share;
         self.compression = compression.or(self.compression);
         self.labels.extend(labels.clone());
         let is_new = |new: &&FilterSpec| self.filters.iter().all(|own| own.to_string() != new.to_string());
@@ -211,6 +220,17 @@ impl VolumeOptions {
         }
         if let Some(bytes) = self.block_bytes.filter(|bytes| !matches!(bytes, 512 | 4096)) {
             return Err(format!("a block size of {bytes} bytes is invalid: use 512 or 4096").into());
+        }
+        if let Some(bytes) = self
+            .size_bytes
+            .filter(|bytes| self.is_share && *bytes < SHARE_BYTES_MIN)
+        {
+            let least = SHARE_BYTES_MIN / MIB;
+            return Err(format!(
+                "a share of {} MiB is too small for XFS: use at least {least} MiB",
+                bytes / MIB
+            )
+            .into());
         }
         labels::check(&self.labels)?;
         self.room.as_deref().map_or(Ok(()), check_room)?;

@@ -105,6 +105,10 @@ impl ClusterState {
         services.filters.clone_from(&new.filters);
         new.extra.check()?;
         services.extra = new.extra.clone();
+        services.share = new.extra.share.then(Box::default);
+        if new.extra.share && !new.allowed_hosts.is_empty() {
+            return Err(invalid("share", "no hosts"));
+        }
         let services = self.map.with_selected_schedules(services);
         self.check_geometry(geometry)?;
         self.check_size(new.size_bytes, geometry)?;

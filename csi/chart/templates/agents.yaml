@@ -158,12 +158,14 @@ spec:
         # It has no probe, since the pod of an agent that serves volumes has to stay ready.
         - name: shares
           image: {{ include "weft.image" . }}
-          # The configuration's path names the agent's socket. The service creates its directory, which only root can enter.
+          # The service creates its directory, which only root can enter.
           args: [share, serve, --config=/etc/weft/agent.toml, --state-dir=/var/lib/weft-share/state]
           securityContext: {privileged: true}
           resources: {{ include "weft.shareResources" . }}
           volumeMounts:
             - {name: configuration, mountPath: /etc/weft, readOnly: true}
+            # The agent's socket is there.
+            - {name: data, mountPath: /var/lib/weft, readOnly: true}
             # The next container removes the mounts and connections that a killed one has left.
             - {name: share-state, mountPath: /var/lib/weft-share, mountPropagation: Bidirectional}
             - {name: devices, mountPath: /dev}

@@ -26,7 +26,7 @@ pub(crate) fn routes() -> Router {
         "text/javascript": "address.js" "advice.js" "api.js" "backup-schedules.js" "backups.js" "chart.js" "cluster.js"
             "contact.js" "credentials.js" "dialogs.js" "dom.js" "hosts.js" "placement.js" "servers.js"
             "events.js" "fields.js" "format.js" "hardware.js" "health.js" "history.js" "labels.js" "links.js"
-            "listing.js" "main.js" "notifications.js" "overview.js" "pools.js" "replications.js" "roles.js" "snapshot-schedules.js"
+            "listing.js" "main.js" "notifications.js" "overview.js" "pools.js" "replications.js" "roles.js" "shares.js" "snapshot-schedules.js"
             "snapshots.js" "tasks.js" "trash.js" "volume.js" "volumes.js";
     };
     files

@@ -13,6 +13,7 @@ mod pools;
 mod replications;
 mod secrets;
 mod security;
+mod shares;
 mod snapshots;
 mod tasks;
 mod volumes;
@@ -32,6 +33,7 @@ pub(crate) fn operations() -> Vec<Operation> {
         drives::operations,
         pools::operations,
         volumes::operations,
+        shares::operations,
         images::operations,
         snapshots::operations,
         hosts::operations,

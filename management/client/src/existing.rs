@@ -169,6 +169,7 @@ fn compare_volume(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> Resul
     let compression = volume.services.compression;
     let room = volume.room().unwrap_or_default();
     let switch = |is_on| if is_on { "on" } else { "off" };
+    let kind = |is_share| if is_share { "share" } else { "volume" };
     let mut differences = vec![
         difference("size", &sizes[0], &sizes[1]),
         difference("pool", view::pool_name(map, volume.pool).as_str(), spec.pool()),
@@ -196,6 +197,11 @@ fn compare_volume(map: &ClusterMap, volume: &Volume, spec: &VolumeSpec) -> Resul
             "guarantee",
             switch(volume.is_guaranteed()),
             switch(spec.options.guarantee.unwrap_or(volume.is_guaranteed())),
+        ),
+        difference(
+            "kind",
+            kind(volume.share().is_some()),
+            kind(spec.options.is_share),
         ),
         difference("room", room, spec.options.room.as_deref().unwrap_or(room)),
         difference("block size", volume.block_bytes, spec.block_bytes()),

@@ -352,9 +352,11 @@ pub struct VolumeInfo {
     pub snapshots: usize,
     /// For a clone that has not been flattened: its base, as `VOLUME@SNAPSHOT`.
     pub clone_of: Option<String>,
-    /// What the volume's kind allows: `change` (limits, labels, deleting snapshots), `write` (resize, delete), `use` (hosts, new
-    /// snapshots, revert), `move` (rename, another pool), `export` (also backups), `schedule` and `flatten`.
+    /// What the volume's kind allows: `change` (limits, labels, deleting snapshots), `write` (resize, delete), `use` (new
+    /// snapshots, revert), `attach` (hosts), `move` (rename, another pool), `export` (also backups), `schedule` and `flatten`.
     pub allows: Vec<&'static str>,
+    /// Whether the volume is a share, which one server at a time exports over NFS.
+    pub share: bool,
     /// The name of the volume's replication to or from another site.
     pub replication: Option<String>,
     /// Whether the volume encrypts what it stores. `protection` tells whether inherited data is encrypted too.
@@ -400,10 +402,11 @@ pub struct RegistrantInfo {
 }
 
 /// The rows of the model's table that decide what users can do with a volume, and their names.
-const USERS_OPERATIONS: [(Operation, &str); 7] = [
+const USERS_OPERATIONS: [(Operation, &str); 8] = [
     (Operation::Change, "change"),
     (Operation::Write, "write"),
     (Operation::Use, "use"),
+    (Operation::Attach, "attach"),
     (Operation::Move, "move"),
     (Operation::Export, "export"),
     (Operation::KeepSchedules, "schedule"),
@@ -456,6 +459,7 @@ impl VolumeInfo {
                 .into_iter()
                 .filter_map(|(operation, name)| volume.allows(operation).then_some(name))
                 .collect(),
+            share: volume.share().is_some(),
             replication: volume
                 .services
                 .replication

@@ -31,6 +31,10 @@ pub struct VolumeRecord {
     pub compression: Compression,
     /// The hosts and guests that may connect.
     pub allowed_hosts: BTreeSet<Nqn>,
+    /// Whether the volume is a share.
+    pub is_share: bool,
+    /// The IDs of the Kubernetes nodes that may mount the share.
+    pub share_nodes: Vec<Nqn>,
     /// Whether lists show the volume.
     pub is_listed: bool,
     /// Whether a platform may use the volume as a disk.
@@ -53,6 +57,8 @@ impl VolumeRecord {
             qos: services.qos,
             compression: services.compression,
             allowed_hosts: volume.allowed_hosts.clone(),
+            is_share: volume.share().is_some(),
+            share_nodes: volume.share_nodes().cloned().collect(),
             is_listed: volume.allows(Operation::List),
             is_provisioned: volume.allows(Operation::Provision),
             stays_clone: services.cloned_from().is_some_and(|base| !base.is_flattening),

@@ -160,7 +160,19 @@ impl Client {
             .volumes
             .values()
             .filter(|volume| volume.allows(Operation::Count));
-        let in_use = volumes.filter(|volume| !owners.connections(map, volume).hosts.is_empty());
+        // A share's own host is its server, which stays until its machine stops.
+        let mut shares = weft_health::Shares::default();
+        if map.shares().next().is_some() {
+            shares = self
+                .assessment()
+                .await
+                .map(|health| health.shares)
+                .unwrap_or_default();
+        }
+        let in_use = volumes.filter(|volume| match shares.statuses.get(&volume.id) {
+            Some(status) => !status.connected.is_empty(),
+            None => !owners.connections(map, volume).hosts.is_empty(),
+        });
         in_use.map(|volume| volume.name.clone()).collect()
     }
 

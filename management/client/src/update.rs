@@ -40,6 +40,7 @@ impl Client {
         map.require(Feature::Updates)?;
         let volume = volume_named(&map, name)?;
         volume.check_allows(Operation::Use)?;
+        volume.check_not_served()?;
         if let Some(host) = volume.allowed_hosts.first() {
             let noun = "volume".into();
             return Err(Error::refused(format!("volume {name} is attached"))

@@ -24,3 +24,4 @@ pub const STOP_RESERVATION_SECONDS: std::ops::RangeInclusive<u64> =
     weft_state::stops::StopReservation::SECONDS;
 pub use weft_state::notifications::{MUTE_SECONDS_MAX, Severity};
 pub use weft_state::secrets::Secret;
+pub use weft_state::shares::SHARE_BYTES_MIN;

@@ -31,6 +31,9 @@ use crate::{
 
 const DEFAULT_POOL: &str = "default";
 
+/// What a forced deletion does to a volume that is in use.
+const CUTS_HOSTS: &str = "cut those hosts off";
+
 /// A volume to create.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeSpec {
@@ -497,6 +500,7 @@ impl Client {
         if !force {
             self.check_deletion_is_plain(&map, volume, is_recoverable).await?;
         }
+        self.stop_for_deletion(volume, force).await?;
         let mut trash = None;
         let is_needed = volume.is_held() || map.clones_of(id, None).next().is_some();
         if volume.allows(Operation::Trash) && (is_recoverable || is_needed) {
@@ -529,7 +533,8 @@ impl Client {
         let name = &volume.name;
         let snapshots = volume.services.snapshots.values();
         let mut obstacles = Vec::new();
-        if !volume.allowed_hosts.is_empty() {
+        // A share's own host is its server, which gives the volume up.
+        if !volume.allowed_hosts.is_empty() && volume.share().is_none() {
             obstacles.push(format!(
                 "is in use by {}",
                 users(self, map, volume).await.join(", ")
@@ -543,7 +548,7 @@ impl Client {
                 format_names(&readers)
             ));
         }
-        let mut effects = Vec::from_iter((!obstacles.is_empty()).then_some("cut those hosts off"));
+        let mut effects = Vec::from_iter((!obstacles.is_empty()).then_some(CUTS_HOSTS));
         let lost = snapshots.filter(|snapshot| !is_recoverable && !snapshot.purpose().is_internal());
         let lost = Vec::from_iter(lost.map(|snapshot| &snapshot.name));
         if !lost.is_empty() {
@@ -562,7 +567,7 @@ impl Client {
             (false, true) => "destroy the volume for good",
             (false, false) => "destroy the volume and those snapshots for good",
         });
-        let first_step = if volume.all_hosts().next().is_some() {
+        let first_step = if effects.contains(&CUTS_HOSTS) {
             message!("run `weft volume detach` first")
         } else {
             message!("see `weft snapshot list {name}`")

@@ -271,8 +271,8 @@ impl VolumeChange {
         crate::rooms::check_room(map, self.room.as_deref())?;
         let chosen = StoredOptions {
             no_flatten: self.no_flatten,
-            guarantee: None,
             room: self.room.clone(),
+            ..StoredOptions::default()
         };
         if !chosen.is_empty() {
             plan.add("options", ServiceCommand::SetExtraOptions { volume, chosen });

@@ -164,7 +164,7 @@ pub fn run(device: &Path, kind: &str) -> anyhow::Result<()> {
 }
 
 /// Removes the format records from a device whose file system is complete.
-pub(crate) fn finish(device: &Path) -> anyhow::Result<()> {
+pub fn finish(device: &Path) -> anyhow::Result<()> {
     let found = find_records(device)?;
     if found.is_empty() {
         return Ok(());

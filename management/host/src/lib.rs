@@ -25,7 +25,7 @@ mod paths;
 mod record;
 mod repair;
 pub mod superblock;
-mod tools;
+pub mod tools;
 pub mod trim;
 pub mod users;
 pub mod view;
@@ -46,6 +46,7 @@ use weft_proto::id::HostId;
 use weft_proto::nqn::Nqn;
 use weft_proto::tcp::Digests;
 
+pub use paths::identity;
 use record::Record;
 pub use repair::Repairer;
 
@@ -174,6 +175,12 @@ impl Host {
             }
             Method::Auto | Method::Fuse => fuse::check_ready(),
         }
+    }
+
+    /// Returns the directory of the connections.
+    #[must_use]
+    pub fn directory(&self) -> &Path {
+        &self.directory
     }
 
     fn record(&self, volume: &str) -> Record {

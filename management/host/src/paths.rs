@@ -61,7 +61,9 @@ impl Listing {
     }
 }
 
-pub(crate) fn identity(host: &Nqn) -> HostIdentity {
+/// Returns the identity with which a machine connects under the name `host`.
+#[must_use]
+pub fn identity(host: &Nqn) -> HostIdentity {
     HostIdentity {
         hostnqn: host.clone(),
         hostid: hostid(host),

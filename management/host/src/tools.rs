@@ -7,10 +7,10 @@ use std::process::{Command, Output, Stdio};
 use anyhow::{Context as _, ensure};
 
 /// The arguments of a program. No shell reads them.
-pub(crate) type Arguments<'a> = &'a [&'a dyn AsRef<OsStr>];
+pub type Arguments<'a> = &'a [&'a dyn AsRef<OsStr>];
 
 /// Runs a program whose exit code the caller judges.
-pub(crate) fn output(program: &str, arguments: Arguments<'_>) -> anyhow::Result<Output> {
+pub fn output(program: &str, arguments: Arguments<'_>) -> anyhow::Result<Output> {
     let output = Command::new(program)
         .args(arguments)
         .env("LC_ALL", "C")
@@ -20,7 +20,7 @@ pub(crate) fn output(program: &str, arguments: Arguments<'_>) -> anyhow::Result<
 }
 
 /// Runs a program that has to succeed, and returns what it has printed.
-pub(crate) fn run(program: &str, arguments: Arguments<'_>) -> anyhow::Result<String> {
+pub fn run(program: &str, arguments: Arguments<'_>) -> anyhow::Result<String> {
     let Output {
         status,
         stdout,

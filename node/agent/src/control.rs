@@ -18,6 +18,7 @@ mod recovery;
 mod reload;
 pub mod rescue;
 mod runners;
+mod shares;
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -87,12 +88,28 @@ pub(crate) enum ExitReason {
     TaskFailed,
 }
 
+/// The service's unit grants this only so that the agent can join the I/O path. With it, the agent could raise its limit on core files.
+fn give_up_resource_capability() -> std::io::Result<()> {
+    use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
+    let mut sets = capabilities(None)?;
+    for set in [&mut sets.effective, &mut sets.permitted, &mut sets.inheritable] {
+        set.remove(CapabilitySet::SYS_RESOURCE);
+    }
+    // The unit's filter of system calls may refuse the change, so an agent without the capability asks for none.
+    if sets != capabilities(None)? {
+        set_capabilities(None, sets)?;
+    }
+    Ok(())
+}
+
 /// Starts an agent and runs it until it is shut down or fenced.
 ///
 /// # Errors
 /// The agent cannot start or serve. The error names the configuration key, file or address at fault.
 pub(crate) fn run(config: Config, config_file: &Path, exit_with_stdin: bool) -> anyhow::Result<ExitReason> {
     raise_file_limit();
+    weft_common::process::join_io_path();
+    give_up_resource_capability()?;
     weft_common::resident::lock_code();
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let data_dir = DataDir::open(&config.data_dir)?;
@@ -357,8 +374,12 @@ impl ControlPlane {
         );
         systemd::notify("STOPPING=1");
         self.inspector.set_stopping();
+        let hand_over = async {
+            shares::wait_for_moves(membership.identity.node, &self.inspector).await;
+            handover::hand_over(membership).await;
+        };
         Ok(shutdown_by(tokio::select! {
-            () = handover::hand_over(membership) => signal,
+            () = hand_over => signal,
             // A fenced incarnation has nothing left to hand over, and must not restart now.
             _ = ended.recv() => signal,
             // The hand-over may depend on the failed task, and hosts must not be served without that task.
@@ -583,6 +604,15 @@ impl ControlPlane {
             self.security.clone(),
             map.clone(),
         );
+        let share_link = shares::ShareLink {
+            node: membership.identity.node,
+            metadata: membership.client.clone(),
+            client: weft_client::Client::new([self.config.control_address()])?
+                .with_identity(self.security.clone()),
+            map: map.clone(),
+            inspector: self.inspector.clone(),
+        };
+        share_link.serve(&self.config.data_dir);
         let start = IncarnationStart {
             shared_map: map,
             client: membership.client.clone(),

@@ -193,6 +193,9 @@ pub(crate) enum Command {
     /// Manage volumes.
     #[command(subcommand)]
     Volume(VolumeCommand),
+    /// Manage shares: file systems that many machines mount over NFS.
+    #[command(subcommand)]
+    Share(crate::share::ShareCommand),
     /// Take, compare and delete snapshots of volumes.
     #[command(subcommand)]
     Snapshot(SnapshotCommand),

@@ -44,6 +44,9 @@ pub(crate) struct CsiArgs {
     /// by commas. Default: the addresses of this machine.
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
     pub(crate) from: Vec<weft_state::hosts::Network>,
+    /// For the node: the IPv4 address from which it mounts ReadWriteMany file systems. Without one it mounts none.
+    #[arg(long, value_name = "ADDRESS")]
+    pub(crate) node_address: Option<std::net::IpAddr>,
     /// The name that StorageClasses give as their provisioner.
     #[arg(long, value_name = "NAME", default_value = "csi.weft.io")]
     pub(crate) driver_name: String,
@@ -125,6 +128,11 @@ impl Session {
             transport: args.transport,
             digests: args.digests,
             node_addresses: args.from,
+            // The chart cannot know the family of a node's address.
+            share_address: args.node_address.and_then(|address| match address {
+                std::net::IpAddr::V4(address) => Some(address),
+                std::net::IpAddr::V6(_) => None,
+            }),
             version: weft_common::version().to_owned(),
             controller: (args.services != Services::Node).then(|| self.client.clone()),
             node: host.map(|host| (args.node_name.unwrap_or_else(host_name), host)),

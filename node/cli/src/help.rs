@@ -28,7 +28,7 @@ pub(crate) const GROUPS: [(&str, &[&str]); 8] = [
     ),
     (
         "Use volumes",
-        &["volume", "pool", "host", "vm", "dedup", "filter"],
+        &["volume", "share", "pool", "host", "vm", "dedup", "filter"],
     ),
     (
         "Protect data",

@@ -102,7 +102,12 @@ impl Invocation {
             Self::Adapter(_) => "info",
             Self::Client(ClientCommand(cli)) if matches!(cli.command, Command::Kubernetes(_)) => "info",
             // The initiator would log each reading of the discovery log.
-            Self::Client(ClientCommand(cli)) if matches!(cli.command, Command::Csi(_)) => {
+            Self::Client(ClientCommand(cli))
+                if matches!(
+                    cli.command,
+                    Command::Csi(_) | Command::Share(crate::share::ShareCommand::Serve(_))
+                ) =>
+            {
                 "info,weft_initiator=warn"
             }
             // The demo's host would warn about every path that the demo cuts on purpose.

@@ -48,6 +48,7 @@ mod secret;
 mod security;
 mod settings;
 mod setup;
+mod share;
 mod snapshot;
 mod snapshot_schedule;
 mod status;
@@ -196,6 +197,7 @@ impl Session {
             Command::Drive(command) => self.drive(command).await,
             Command::Pool(command) => self.pool(command).await,
             Command::Volume(command) => self.volume(command).await,
+            Command::Share(command) => self.share(command).await,
             Command::Snapshot(command) => self.snapshot(command).await,
             Command::Backup(command) => self.backup(command).await,
             Command::Replication(command) => self.replication(command).await,

@@ -113,7 +113,7 @@ impl ConnectionArgs {
     }
 }
 
-fn check_root(what: &str) -> anyhow::Result<()> {
+pub(crate) fn check_root(what: &str) -> anyhow::Result<()> {
     ensure!(
         rustix::process::geteuid().is_root(),
         "{what} need root; run this with sudo"

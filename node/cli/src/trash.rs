@@ -47,12 +47,18 @@ impl Session {
             TrashCommand::Restore { name, new_name } => {
                 let (name, warnings) = client.restore_volume(&name, new_name.as_deref()).await?;
                 crate::options::warn(&warnings);
-                if client.volume(&name).await?.info.guarantee == Some(false) {
+                let info = client.volume(&name).await?.info;
+                if info.guarantee == Some(false) {
                     eprintln!(
                         "weft: warning: volume {name} has no guaranteed space; `weft volume set {name} --guarantee` needs room"
                     );
                 }
                 output.one(&json!({ "volume": name }), |_| {
+                    if info.share {
+                        return format!(
+                            "share {name} restored; serve it again with `weft share start {name}`\n"
+                        );
+                    }
                     format!(
                         "volume {name} restored; allow a host with `weft volume attach {name} --host NQN`\n"
                     )

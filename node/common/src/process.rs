@@ -20,6 +20,14 @@ pub fn raise_file_limit() {
     }
 }
 
+/// Marks this process and its later threads and children as part of the I/O path. Memory reclaim may wait for a volume, so a process
+/// that serves the volume must not wait for reclaim to write. Needs `CAP_SYS_RESOURCE`.
+pub fn join_io_path() {
+    if let Err(error) = rustix::process::configure_io_flusher_behavior(true) {
+        tracing::debug!(%error, "cannot mark this process as part of the I/O path");
+    }
+}
+
 /// The path of the running binary. If an upgrade has replaced that file, this is the image that is still in memory: the
 /// new version must only run when the operator asks for it.
 #[must_use]

@@ -214,6 +214,7 @@ pub(crate) async fn record(weft: &Path, directory: &Path, subnet: [u8; 3]) -> an
             )?;
         }
         agents.weft_ok(&["security", "set", "--private-metrics", "on"])?;
+        crate::shares::create(&agents)?;
     }
     let load = Load {
         random: RefCell::new(SmallRng::seed_from_u64(1)),
@@ -264,6 +265,8 @@ pub(crate) async fn record(weft: &Path, directory: &Path, subnet: [u8; 3]) -> an
         // These two name paths of the recording machine.
         fs::remove_file(node.join("agent.toml"))?;
         fs::remove_file(node.join("agent.log"))?;
+        // An archive cannot hold a socket.
+        let _ = fs::remove_file(node.join("data/shares.sock"));
         // The cache of the state is named after the boot of the machine; the test names it after its own.
         let state = node.join("data/metadata/state");
         let boot = fs::read_dir(&state)?.next().context("no stored state")??;

@@ -7,6 +7,7 @@ mod cluster;
 mod contents;
 mod raft;
 mod replication;
+mod shares;
 mod transfers;
 
 use std::fs::{self, File};

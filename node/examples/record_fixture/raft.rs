@@ -481,6 +481,7 @@ impl Driver {
             no_flatten: Some(self.random.random()),
             guarantee: map.supports(Feature::Guarantees).then(|| self.random.random()),
             room: map.supports(Feature::Outages).then(|| "rack1".to_owned()),
+            share: false,
         };
         let geometry = Geometry {
             k: self.random.random_range(1..=4),

@@ -7,6 +7,7 @@ use weft_client::Client;
 use weft_node::local_cluster::Agents;
 use weft_proto::id::{ClusterId, VolumeId};
 use weft_state::command::NewVolume;
+use weft_state::labels::Selector;
 use weft_state::map::Volume;
 use weft_state::services::replication::{
     Cycle, NewReplica, Outcome, PlanChange, PointId, ReplicationCommand as C,
@@ -15,12 +16,12 @@ use weft_state::services::replication::{
 const PARTNER: ClusterId = ClusterId([7; 16]);
 const DAY_SECONDS: u64 = 86_400;
 
-fn take(volume: &Volume) -> C {
+fn take(volume: &Volume, selector: Option<Selector>) -> C {
     C::Take {
         group: volume.name.clone(),
         partner: PARTNER,
         every_seconds: DAY_SECONDS,
-        selector: None,
+        selector,
         volumes: BTreeMap::from([(volume.id, volume.services.last_snapshot)]),
         point: PointId(1),
         seed: [8; 16],
@@ -36,7 +37,7 @@ pub(crate) async fn replicate(agents: &Agents, primary: &str) -> anyhow::Result<
         agents.wait_until_served(name)?;
         let map = client.map().await?;
         let volume = map.volume_named(name).context("the volume is gone")?;
-        client.propose_replication(take(volume)).await?;
+        client.propose_replication(take(volume, None)).await?;
         let is_taken = |map: &weft_state::ClusterMap| {
             map.replication_group(name)
                 .is_some_and(|group| group.recovery_point().is_some())
@@ -51,7 +52,12 @@ pub(crate) async fn replicate(agents: &Agents, primary: &str) -> anyhow::Result<
 }
 
 /// Returns commands that enrol `primary`, and leave a new replica in the middle of a cycle. The replica gets the ID `replica`.
-pub(crate) fn commands(primary: &Volume, new: NewVolume, replica: VolumeId) -> Vec<C> {
+pub(crate) fn commands(
+    primary: &Volume,
+    new: NewVolume,
+    replica: VolumeId,
+    selector: Option<Selector>,
+) -> Vec<C> {
     let group = || "mirror".to_owned();
     let size_bytes = new.size_bytes;
     let cycle = Cycle {
@@ -64,7 +70,7 @@ pub(crate) fn commands(primary: &Volume, new: NewVolume, replica: VolumeId) -> V
         left_bytes: None,
     };
     vec![
-        take(primary),
+        take(primary, selector),
         C::Retire {
             points: [(primary.id, PointId(9))].into(),
         },

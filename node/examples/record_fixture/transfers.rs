@@ -13,10 +13,10 @@ use weft_state::services::{
     Retention, ServiceCommand,
 };
 use weft_state::stops::StopCommand;
-use weft_state::{Command, Level};
+use weft_state::{Command, Feature, Level};
 
 /// Returns commands that leave an adapter, labels, schedules, a reservation, a held snapshot and an unfinished volume, and
-/// replications where `level` has them. `last` is the newest volume.
+/// replications and shares where `level` has them. `last` is the newest volume.
 pub(crate) fn commands(last: &Volume, level: Level) -> anyhow::Result<Vec<Command>> {
     let schedule = BackupSchedule {
         every_seconds: 86_400,
@@ -138,8 +138,14 @@ pub(crate) fn commands(last: &Volume, level: Level) -> anyhow::Result<Vec<Comman
     // The commands above have given `last` a snapshot.
     let mut primary = last.clone();
     primary.services.last_snapshot += 1;
-    let replication = crate::replication::commands(&primary, replica, VolumeId(volume.0 + 1));
+    let shares = crate::shares::commands(&replica, VolumeId(volume.0 + 2))?;
+    let followed = "tier=gold"
+        .parse()
+        .ok()
+        .filter(|_| level >= Feature::ReplicationSelectors.level());
+    let replication = crate::replication::commands(&primary, replica, VolumeId(volume.0 + 1), followed);
     let replication = replication.into_iter().map(Command::from);
     commands.extend(replication.filter(|command| command.level() <= level));
+    commands.extend(shares.into_iter().filter(|command| command.level() <= level));
     Ok(commands)
 }

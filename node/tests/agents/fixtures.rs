@@ -290,6 +290,10 @@ fn a_cluster_of_level_9_opens() {
     opens_takes_writes_and_restarts(9, |agents| {
         assert_eq!(proofs(agents), ["address", "none", "secret"]);
         assert_eq!(run(agents, "security status")["private_metrics"], true);
+        let share = run(agents, "share show files");
+        assert_eq!([&share["state"], &share["address"]], ["stopped", "192.0.2.50"]);
+        assert_eq!(share["clients"][0]["network"], "192.0.2.0/24");
+        assert_eq!(run(agents, "replication status standby")["role"], "replica");
     });
 }
 
@@ -309,6 +313,7 @@ fn the_drives_of_level_9_are_recovered_with_what_their_hosts_have_to_prove() {
     let mut cluster = without_metadata(directory.path(), 9);
     cluster.agents.weft_ok(&["recover", "--yes"]).unwrap();
     assert_eq!(proofs(&cluster.agents), ["address", "none", "secret"]);
+    assert_eq!(run(&cluster.agents, "share list")[0]["name"], "files");
     cluster.verify_and_write(1);
 }
 

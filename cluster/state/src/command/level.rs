@@ -153,6 +153,7 @@ impl Command {
             Self::SetFabricEndpoints { .. } => Level::SECURITY,
             Self::Secret(_) => Level::SECURITY,
             Self::Service(ServiceCommand::ChangeQos { .. }) => OldFeature::PartialQos.level(),
+            Self::Share(_) => Feature::Shares.level(),
             Self::Notify(_) => Feature::Notifications.level(),
             Self::Stop(_) => OldFeature::StopReservations.level(),
             Self::Host(_) => OldFeature::HostAccess.level(),

@@ -15,6 +15,7 @@ use super::services::{
     BackupCommand as Backup, DedupCommand as Dedup, FillCommand as Fill, GapCommand as Gap,
     HoldCommand as Hold, LabelCommand as Label, ServiceCommand as Service,
 };
+use super::shares::ShareChange as Share;
 use crate::map::Origin;
 
 #[derive(Clone, Copy)]
@@ -105,6 +106,11 @@ impl Command {
             Self::Batch(commands) => Row::around(commands),
             Self::Consented(command) | Self::Authored(_, command) => Row::around(std::slice::from_ref(command)),
             Self::Service(command) => service_row(command),
+            Self::Share(command) => match command.change {
+                Share::SetAddress(_) | Share::Allow(_) | Share::Deny(_) | Share::SetStopped(_) => OPERATOR,
+                Share::Move { .. } | Share::Assign { .. } | Share::Release { .. } => CLUSTER,
+                Share::Attach { .. } => ROUTINE,
+            },
 
             Self::CreateVolume(_) | Self::RequestMove { to: Some(_), .. } => OPERATOR.served(),
             Self::SetGeometry { .. } | Self::SetPoolGeometry { .. }

@@ -450,7 +450,11 @@ impl Changes<'_> {
 
 impl Subject<'_> {
     fn services(&mut self, map: &ClusterMap, old: &Services, new: &Services) {
-        for (kind, predicate) in super::services::changes(map, old, new) {
+        let of_share = super::shares::changes(map, old.share.as_deref(), new.share.as_deref());
+        for (kind, predicate) in super::services::changes(map, old, new)
+            .into_iter()
+            .chain(of_share)
+        {
             self.add(kind, predicate);
         }
     }
@@ -465,10 +469,12 @@ impl Subject<'_> {
             size(old.size_bytes),
             size(new.size_bytes),
         );
-        for host in new.allowed_hosts.difference(&old.allowed_hosts) {
+        // The events of a share name its server instead.
+        let is_told = |_: &&weft_proto::nqn::Nqn| new.share().is_none();
+        for host in new.allowed_hosts.difference(&old.allowed_hosts).filter(is_told) {
             self.add("host_allowed", format!("now allows host {host}"));
         }
-        for host in old.allowed_hosts.difference(&new.allowed_hosts) {
+        for host in old.allowed_hosts.difference(&new.allowed_hosts).filter(is_told) {
             self.add("host_disallowed", format!("no longer allows host {host}"));
         }
         if old.presentation != new.presentation {

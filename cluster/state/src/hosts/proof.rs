@@ -174,7 +174,7 @@ impl ClusterState {
         }
     }
 
-    fn attach(
+    pub(crate) fn attach(
         &mut self,
         id: VolumeId,
         snapshot: Option<SnapshotId>,

@@ -10,6 +10,7 @@ use weft_proto::nqn::Nqn;
 use super::{CSI_PREFIX, HostKind, MOUNT_PREFIX};
 use crate::labels::LOST_WRITES;
 use crate::map::Volume;
+use crate::model::Operation;
 use crate::{ClusterMap, ClusterState, Feature, Refusal};
 
 /// Returns the host NQN of the guests that the agent of `node` serves. Level 9.
@@ -67,6 +68,9 @@ impl ClusterMap {
     /// # Errors
     /// The refusal names another writer, or says that the volume has lost writes.
     pub fn check_writer(&self, volume: &Volume, host: &Nqn, shared: Option<bool>) -> Result<(), Refusal> {
+        if volume.share().is_some() {
+            volume.check_allows(Operation::Attach)?;
+        }
         let is_new = volume.other_writers(host).count() == volume.allowed_hosts.len();
         if is_new && volume.services.labels.contains_key(LOST_WRITES) {
             return Err(volume.lost_writes());

@@ -24,6 +24,18 @@ impl Network {
         self.0.contains(&address.to_canonical())
     }
 
+    /// Returns the lowest address of the network.
+    #[must_use]
+    pub fn first_address(self) -> IpAddr {
+        self.0.network()
+    }
+
+    /// Returns the number of leading bits that the network's addresses share.
+    #[must_use]
+    pub fn prefix_len(self) -> u8 {
+        self.0.prefix_len()
+    }
+
     /// Whether all addresses of `other` are in this network.
     #[must_use]
     pub fn covers(self, other: Self) -> bool {
@@ -34,6 +46,12 @@ impl Network {
 impl From<IpAddr> for Network {
     fn from(address: IpAddr) -> Self {
         Self(address.to_canonical().into())
+    }
+}
+
+impl From<IpNet> for Network {
+    fn from(interface: IpNet) -> Self {
+        Self(interface.trunc())
     }
 }
 

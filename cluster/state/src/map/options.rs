@@ -18,6 +18,9 @@ pub struct StoredOptions {
     /// [`crate::settings::VolumeOptions::room`]. Level 9.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub room: Option<String>,
+    /// [`crate::settings::VolumeOptions::is_share`]. It never changes. Level 9.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub share: bool,
 }
 
 impl StoredOptions {
@@ -28,11 +31,13 @@ impl StoredOptions {
             no_flatten,
             guarantee,
             room,
+            share,
         } = self;
         let levels = [
             no_flatten.map(|_| OldFeature::Protection.level()),
             guarantee.map(|_| Feature::Guarantees.level()),
             room.as_ref().map(|_| Feature::Outages.level()),
+            share.then(|| Feature::Shares.level()),
         ];
         levels.into_iter().flatten().max().unwrap_or_default()
     }
@@ -43,6 +48,7 @@ impl StoredOptions {
             no_flatten,
             guarantee,
             room,
+            share: _,
         } = chosen.clone();
         self.no_flatten = no_flatten.or(self.no_flatten);
         self.guarantee = guarantee.or(self.guarantee);

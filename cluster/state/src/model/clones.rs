@@ -120,6 +120,13 @@ impl ClusterState {
         if volume.services.key.is_some() && key.is_none() {
             return Err(invalid("key", "a clone of an encrypted volume needs one"));
         }
+        if new.extra.share && volume.share().is_none() {
+            return Err(conflict(format!(
+                "{} is not a share, so its clone cannot be one",
+                volume.name
+            )));
+        }
+        new.extra.share = volume.share().is_some();
         new.filters.retain(|own| !volume.services.filters.contains(own));
         new.filters.extend_from_slice(&volume.services.filters);
         if let (Reply::Volume(id), true) = self.create_with_key(new.clone(), key)? {

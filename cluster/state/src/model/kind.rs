@@ -28,6 +28,10 @@ pub enum Kind {
     Replica,
     /// A user's volume that another site follows.
     Primary,
+    /// A user's volume that a server exports over NFS.
+    Share,
+    /// A share that another site follows.
+    PrimaryShare,
 }
 
 /// What is done with a volume.
@@ -45,8 +49,14 @@ pub enum Operation {
     Change,
     /// Renaming the volume, and moving it to another pool.
     Move,
-    /// Attaching hosts, taking snapshots for the user, and reverting.
+    /// Having hosts, taking snapshots for the user, and reverting.
     Use,
+    /// Attaching a host of the user's choice to the volume itself.
+    Attach,
+    /// Exporting the volume over NFS.
+    Serve,
+    /// Setting the address and the clients with which a share is served, now or after a promotion.
+    Configure,
     /// Taking the temporary snapshot of an export or a backup.
     Export,
     /// Selecting the volume by its labels, and running schedules of snapshots and backups.
@@ -78,25 +88,28 @@ impl Kind {
     pub const fn allows(self, operation: Operation) -> bool {
         const Y: bool = true;
         const N: bool = false;
-        let [user, unfinished, trashed, store, deleting, purging, replica, primary] = match operation {
-            Operation::List          => [Y, Y, N, N, Y, N, Y, Y],
-            Operation::Count         => [Y, Y, Y, N, Y, N, Y, Y],
-            Operation::Provision     => [Y, Y, N, N, N, N, Y, Y],
-            Operation::Maintain      => [Y, Y, Y, Y, N, N, Y, Y],
-            Operation::Change        => [Y, Y, Y, N, N, N, Y, Y],
-            Operation::Read          => [Y, Y, Y, Y, N, N, N, Y],
-            Operation::Write         => [Y, Y, Y, N, N, N, N, Y],
-            Operation::Move          => [Y, N, Y, N, N, N, Y, Y],
-            Operation::Use           => [Y, N, N, N, N, N, N, Y],
-            Operation::Export        => [Y, N, Y, N, N, N, N, Y],
-            Operation::Schedule      => [Y, N, N, N, N, N, N, Y],
-            Operation::Share         => [Y, N, Y, N, N, N, Y, Y],
-            Operation::Flatten       => [Y, N, N, N, N, N, Y, Y],
-            Operation::Trash         => [Y, N, N, N, N, N, N, Y],
-            Operation::Untrash       => [N, N, Y, N, N, N, N, N],
-            Operation::Replicate     => [Y, N, N, N, N, N, Y, Y],
-            Operation::Lead          => [N, N, N, N, N, N, N, Y],
-            Operation::KeepSchedules => [Y, N, Y, N, N, N, Y, Y],
+        let [user, unfinished, trashed, store, deleting, purging, replica, primary, share, primary_share] = match operation {
+            Operation::List          => [Y, Y, N, N, Y, N, Y, Y, Y, Y],
+            Operation::Count         => [Y, Y, Y, N, Y, N, Y, Y, Y, Y],
+            Operation::Provision     => [Y, Y, N, N, N, N, Y, Y, Y, Y],
+            Operation::Maintain      => [Y, Y, Y, Y, N, N, Y, Y, Y, Y],
+            Operation::Change        => [Y, Y, Y, N, N, N, Y, Y, Y, Y],
+            Operation::Read          => [Y, Y, Y, Y, N, N, N, Y, Y, Y],
+            Operation::Write         => [Y, Y, Y, N, N, N, N, Y, Y, Y],
+            Operation::Move          => [Y, N, Y, N, N, N, Y, Y, Y, Y],
+            Operation::Use           => [Y, N, N, N, N, N, N, Y, Y, Y],
+            Operation::Attach        => [Y, N, N, N, N, N, N, Y, N, N],
+            Operation::Serve         => [N, N, N, N, N, N, N, N, Y, Y],
+            Operation::Configure     => [N, N, N, N, N, N, Y, N, Y, Y],
+            Operation::Export        => [Y, N, Y, N, N, N, N, Y, Y, Y],
+            Operation::Schedule      => [Y, N, N, N, N, N, N, Y, Y, Y],
+            Operation::Share         => [Y, N, Y, N, N, N, Y, Y, Y, Y],
+            Operation::Flatten       => [Y, N, N, N, N, N, Y, Y, Y, Y],
+            Operation::Trash         => [Y, N, N, N, N, N, N, Y, Y, Y],
+            Operation::Untrash       => [N, N, Y, N, N, N, N, N, N, N],
+            Operation::Replicate     => [Y, N, N, N, N, N, Y, Y, Y, Y],
+            Operation::Lead          => [N, N, N, N, N, N, N, Y, N, Y],
+            Operation::KeepSchedules => [Y, N, Y, N, N, N, Y, Y, Y, Y],
         };
         match self {
             Self::User => user,
@@ -107,6 +120,8 @@ impl Kind {
             Self::Purging => purging,
             Self::Replica => replica,
             Self::Primary => primary,
+            Self::Share => share,
+            Self::PrimaryShare => primary_share,
         }
     }
 }
@@ -123,10 +138,13 @@ impl Services {
             Kind::Unfinished
         } else if self.replica().is_some() {
             Kind::Replica
-        } else if self.replication.is_some() {
-            Kind::Primary
         } else {
-            Kind::User
+            match (&self.replication, &self.share) {
+                (Some(_), Some(_)) => Kind::PrimaryShare,
+                (Some(_), None) => Kind::Primary,
+                (None, Some(_)) => Kind::Share,
+                (None, None) => Kind::User,
+            }
         }
     }
 }
@@ -179,12 +197,22 @@ impl Volume {
         let name = &self.name;
         let refusal = match self.kind() {
             Kind::Deleting | Kind::Purging => return Err(Refusal::NoSuchVolume(self.id)),
-            Kind::User | Kind::Unfinished | Kind::Replica | Kind::Primary
+            Kind::User
+            | Kind::Unfinished
+            | Kind::Replica
+            | Kind::Primary
+            | Kind::Share
+            | Kind::PrimaryShare
                 if operation == Operation::Untrash =>
             {
                 message!("volume {name} is not in the trash")
             }
-            Kind::User | Kind::Primary => message!("volume {name} does not allow this operation"),
+            Kind::Share | Kind::PrimaryShare if operation == Operation::Attach => message!(
+                "{name} is a share, whose volume only its server uses; mount it as `weft share show {name}` says, or mount one of its snapshots"
+            ),
+            Kind::User | Kind::Primary | Kind::Share | Kind::PrimaryShare => {
+                message!("volume {name} does not allow this operation")
+            }
             Kind::Trashed => message!("volume {name} is in the trash; run `weft trash restore {name}` first"),
             Kind::Replica => {
                 let group = self

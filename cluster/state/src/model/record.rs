@@ -20,6 +20,7 @@ use crate::map::security::Authors;
 use crate::map::services::{
     Base, Filling, Flattening, Hold, Reservations, Revert, SnapshotState, Trashed, Update, WrappedKey,
 };
+use crate::map::share::Share;
 
 /// The data services of one volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,6 +102,9 @@ pub struct Services {
     /// Who has made the volume's settings. Level 8.
     #[serde(skip_serializing_if = "is_default")]
     pub authors: Authors,
+    /// Set if the volume is a share. Level 9.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) share: Option<Box<Share>>,
 }
 
 impl Services {
@@ -127,6 +131,7 @@ impl Services {
         // A root may lag behind the end of an import, and a recovered volume must not be deleted as a leftover.
         services.filling = None;
         services.backups.clear();
+        services.share = services.share.map(|share| Box::new(share.settings()));
         if let Some(record) = &mut services.replication {
             record.keep_only_role();
         }
@@ -189,6 +194,7 @@ impl Services {
             replication: self.replication.clone(),
             ..Self::default()
         };
+        services.extra.share = self.extra.share;
         services.key.iter_mut().for_each(|key| key.wrapped.clear());
         services.snapshots.retain(|_, snapshot| {
             snapshot.allowed_hosts.clear();

@@ -87,6 +87,7 @@ impl ClusterState {
             .map_or(0, |pool| pool.trash_seconds);
         let name = self.map.name_aside(volume, "deleted");
         self.abort_snapshots_of(id);
+        self.retire_share(id)?;
         let volume = self.volume_mut(id)?;
         volume.services.trashed = Some(Trashed {
             name: std::mem::replace(&mut volume.name, name),

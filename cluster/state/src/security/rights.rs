@@ -11,6 +11,7 @@ use crate::command::pools::SpaceCommand;
 use crate::command::recovery::{RecoveryCommand, SalvageCommand};
 use crate::command::security::{Role, SecurityCommand};
 use crate::command::services::{Acts, BackupCommand, FillCommand, ServiceCommand};
+use crate::command::shares::{ShareChange, ShareCommand};
 use crate::command::{DriveCommand, NewVolume};
 use crate::map::hosts::Holder;
 use crate::map::{DriveHome, Origin, Volume};
@@ -102,6 +103,7 @@ impl ClusterMap {
                 owns(&update.volume, &update.epoch)
             }
             Command::Notify(command) => command.is_agents(),
+            Command::Share(command) => self.share_server_may(node, command),
             Command::Service(ServiceCommand::Hold(command)) => self.runner_may(node, command),
             Command::Service(ServiceCommand::Replication(command)) => {
                 self.replication_runner_may(node, command)
@@ -170,6 +172,15 @@ impl ClusterMap {
                 ServiceCommand::CreateEncrypted { new, .. }
                 | ServiceCommand::Fill(FillCommand::Begin { new, .. }),
             ) => may_create(new),
+            // An address could be that of any machine in the servers' networks, so only an administrator sets one.
+            Command::Share(ShareCommand {
+                volume,
+                change:
+                    ShareChange::Allow(_)
+                    | ShareChange::Deny(_)
+                    | ShareChange::SetStopped(_)
+                    | ShareChange::Move { .. },
+            }) => is_own(volume),
             Command::Service(ServiceCommand::Clone { volume, new, .. }) => is_own(volume) && may_create(new),
             Command::Service(command) => {
                 matches!(command.acts(), Acts::OnVolumes(volumes) if volumes.iter().all(is_own))
@@ -261,6 +272,12 @@ impl Command {
 fn is_administrators(command: &Command) -> bool {
     if let Command::Service(command) = command {
         return !matches!(command.acts(), Acts::AsOwner(..));
+    }
+    if let Command::Share(ShareCommand { change, .. }) = command {
+        return !matches!(
+            change,
+            ShareChange::Assign { .. } | ShareChange::Attach { .. } | ShareChange::Release { .. }
+        );
     }
     if let Command::Notify(command) = command {
         return !command.is_agents();

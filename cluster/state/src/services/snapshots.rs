@@ -400,6 +400,7 @@ impl ClusterState {
         let volume = self.check_not_reverting(id, Operation::Use)?;
         self.ready_snapshot(id, snapshot)?;
         let name = &volume.name;
+        volume.check_not_served()?;
         // A host's page cache would write blocks of the abandoned contents into the restored ones.
         if let Some(host) = volume.allowed_hosts.first() {
             return Err(conflict(

@@ -21,6 +21,7 @@ fn all_set() -> VolumeOptions {
         no_flatten: Some(true),
         guarantee: Some(true),
         room: Some("east".into()),
+        is_share: true,
     }
 }
 

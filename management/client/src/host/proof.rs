@@ -50,7 +50,9 @@ impl Authentication {
         }
     }
 
-    pub(super) fn proof(&self) -> Option<Proof> {
+    /// Returns the proof to propose, with a new secret if one is asked for.
+    #[must_use]
+    pub fn proof(&self) -> Option<Proof> {
         match self {
             Self::Secret => Some(Proof::Secret(new_secret())),
             Self::From(networks) => Some(Proof::From(networks.clone())),

@@ -119,10 +119,12 @@ impl Examiner {
             .data
             .call(async move |state| doctor::examine_server(&config, file, Some(&state)).await);
         let found = tokio::time::timeout(SERVER_TIMEOUT, examined).await;
-        found.ok().and_then(Result::ok).unwrap_or_else(|| {
+        let mut found = found.ok().and_then(Result::ok).unwrap_or_else(|| {
             let finding = Finding::ok("agent", "its data thread does not respond");
             vec![finding.judged(Verdict::Error, "see the agent's log, and `dmesg`")]
-        })
+        });
+        found.extend(self.inspector.examine_shares());
+        found
     }
 }
 

@@ -3,6 +3,7 @@
 
 mod adapters;
 mod reporter;
+mod shares;
 mod shutdown;
 mod stalls;
 
@@ -58,6 +59,7 @@ struct ControlState {
     rdma_error: Option<String>,
     failing_filters: BTreeMap<String, String>,
     silent_adapters: BTreeMap<String, weft_state::fitness::Symptom>,
+    share_link: shares::Link,
     /// The guests of this server's adapter that have no path, if an adapter replies.
     guests_without_path: Option<usize>,
     /// What keeps the agent from its certificate, or from confirming the security phase.

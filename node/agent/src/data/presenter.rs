@@ -15,6 +15,7 @@ use std::sync::Arc;
 use futures_util::future::LocalBoxFuture;
 use metrics::{counter, gauge};
 use weft_block::{Device, DeviceInfo};
+use weft_client::share_protocol::{self, Listed};
 use weft_client::view;
 use weft_common::identify::{MODEL, NSID, serial};
 use weft_incarnation::metadata::Metadata;
@@ -631,7 +632,8 @@ impl Observer for Presenter {
     }
 }
 
-/// One discovery record per path of `volume` and of each of its attached snapshots, visible to its allowed hosts.
+/// One discovery record per path of `volume` and of each of its attached snapshots, visible to its allowed hosts. The nodes
+/// of a claim that is a share also get the address of its server.
 fn discovery_records(map: &ClusterMap, volume: &Volume, cluster: ClusterId) -> Vec<DiscoveryRecord> {
     let snapshots = volume.services.snapshots.values();
     let snapshots =
@@ -656,5 +658,22 @@ fn discovery_records(map: &ClusterMap, volume: &Volume, cluster: ClusterId) -> V
             }
         }
     }
+    let clients = volume.share().into_iter().flat_map(|share| &share.clients);
+    let nodes = clients.filter_map(|(network, client)| match network.first_address() {
+        std::net::IpAddr::V4(address) if client.node.is_some() => Some(share_protocol::client_nqn(address)),
+        _ => None,
+    });
+    let nodes = AllowedHosts::List(nodes.collect());
+    records.extend(
+        Listed::entries(map, volume)
+            .into_iter()
+            .map(|(subnqn, address)| DiscoveryRecord {
+                subnqn,
+                address,
+                transport: TransportType::Tcp,
+                portid: 0,
+                hosts: nodes.clone(),
+            }),
+    );
     records
 }

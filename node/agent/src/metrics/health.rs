@@ -93,6 +93,15 @@ weft_proto::metrics! {
         "The data that a replication's running cycle has left to copy. The leader exports this metric at the site of the replicas.";
     REPLICATION_RATE = "weft_replication_bytes_per_second", Gauge, "bytes", ["replication"],
         "The rate of a replication's running cycle, or 0 between cycles. The leader exports this metric at the site of the replicas.";
+    SHARE_SERVING = "weft_share_serving", Gauge, "", ["share"],
+        "1 if a share that should be served is served, otherwise 0. The leader exports this metric for up to 1,000 shares, those that \
+         are not served first.";
+    SHARE_SIZE = "weft_share_size_bytes", Gauge, "bytes", ["share"],
+        "The size of a served share's file system. Only the leader exports this metric.";
+    SHARE_USED = "weft_share_used_bytes", Gauge, "bytes", ["share"],
+        "The used part of a served share's file system. Only the leader exports this metric.";
+    SHARE_CLIENTS = "weft_share_connected_clients", Gauge, "machines", ["share"],
+        "The machines that are connected to a served share. Only the leader exports this metric.";
     HOST_COMMANDS = "weft_volume_host_commands_total", Counter, "commands", ["volume", "op"],
         "Reads and writes that a volume completed since this agent took it over. An owner exports this metric for its \
          250 oldest volumes.";
@@ -173,6 +182,7 @@ impl Snapshot {
             self.add_drives_and_pools(&mut series, health);
             self.add_backups(&mut series);
             self.add_replications(&mut series);
+            self.add_shares(&mut series, health);
             for (id, offset) in &health.clock_offsets {
                 if let Some(node) = self.map.nodes.get(id) {
                     series.add(CLOCK_OFFSET, &[&node.name], offset);
@@ -269,6 +279,23 @@ impl Snapshot {
                 &labels,
                 rate.filter(|_| is_running).unwrap_or(0),
             );
+        }
+    }
+
+    fn add_shares(&self, series: &mut Series, health: &ClusterHealth) {
+        let mut shares = Vec::from_iter(&health.shares.statuses);
+        shares.sort_by_key(|(_, status)| status.is_serving);
+        for (id, status) in shares.into_iter().take(ASSESSED_VOLUMES_MAX) {
+            let Some(volume) = self.map.volumes.get(id) else {
+                continue;
+            };
+            let labels = [volume.name.as_str()];
+            series.add(SHARE_SERVING, &labels, u8::from(status.is_serving));
+            if status.is_serving && status.total_bytes > 0 {
+                series.add(SHARE_SIZE, &labels, status.total_bytes);
+                series.add(SHARE_USED, &labels, status.used_bytes);
+                series.add(SHARE_CLIENTS, &labels, status.connected.len());
+            }
         }
     }
 

@@ -162,6 +162,9 @@ cases! {
     // Notifications.
     receiver_failing: ReceiverFailing, World::at(Level::MAX, 2, 1), add_failing_receiver, [Run("notify remove")];
 
+    // Shares.
+    share_nearly_full: ShareNearlyFull, World::at(Level::MAX, 2, 1), World::create_share, [RunWith("share resize", "400MiB")];
+
     // De-duplication.
     shared_overcommitted: SharedOvercommitted, three(), |w| { turn_dedup_on(w); w.shared_bytes = 3 << 30 }, [ADD_DRIVES];
     dedup_stalled_without_a_store: DedupStalled, three(), |w| { turn_dedup_on(w); w.fill_until(Code::PoolFull) }, [ADD_DRIVES];

@@ -16,6 +16,7 @@ use weft_state::redundancy::{Domains, MissingDrives, Redundancy};
 use weft_state::report::{AgentReport, Blocked, VolumeReport};
 use weft_state::scrub::ScrubProgress;
 use weft_state::services::{DedupCommand, PassResult, ServiceCommand};
+use weft_state::shares::{SHARE_BYTES_MIN, ShareReport, ShareService};
 use weft_state::{Command, Level, Reply};
 
 use super::world::{POOL, World};
@@ -297,12 +298,34 @@ impl World {
                 reported.healing.blocked = blocked.get(&volume.id).copied();
                 report.volumes.insert(volume.id, reported);
             }
+            report.agent.share_service = self.share_service(node.id);
             if let Some(observe) = self.observation {
                 observe(&mut report);
             }
             (node.id, report)
         });
         self.leader.reports = reports.collect();
+    }
+
+    /// Each share holds as much as the smallest share has room for.
+    fn share_service(&self, node: NodeId) -> Option<ShareService> {
+        let mut service = ShareService::default();
+        for (volume, share) in self.map().shares() {
+            service.offer.networks.extend(share.clients.keys());
+            let report = ShareReport {
+                generation: share.generation,
+                is_serving: true,
+                clients_digest: share.clients_digest(),
+                total_bytes: volume.size_bytes,
+                used_bytes: SHARE_BYTES_MIN,
+                device_bytes: volume.size_bytes,
+                ..ShareReport::default()
+            };
+            service
+                .shares
+                .extend((share.server == Some(node)).then_some((volume.id, report)));
+        }
+        self.map().shares().next().map(|_| service)
     }
 
     fn volume_report(&self, volume: &Volume) -> VolumeReport {

@@ -17,6 +17,7 @@ use weft_state::map::{
 use weft_state::report::AgentReport;
 use weft_state::services::replication::{Plan, PointId, Replica, Replication};
 use weft_state::services::{NewSnapshot, ServiceCommand};
+use weft_state::shares::{SHARE_BYTES_MIN, ShareChange};
 use weft_state::{ClusterMap, Command, Level, Reply};
 
 pub(super) const POOL: PoolId = PoolId(1);
@@ -300,6 +301,26 @@ impl World {
     pub(super) fn create_volume(&mut self, name: &str) {
         let new = self.new_volume(name, None);
         self.apply(Command::CreateVolume(new));
+        self.settle();
+    }
+
+    /// Creates a share of the smallest size, which node 1 serves.
+    pub(super) fn create_share(&mut self) {
+        let mut new = self.new_volume("files", None);
+        (new.extra.share, new.size_bytes) = (true, SHARE_BYTES_MIN);
+        self.apply(Command::CreateVolume(new));
+        let id = self.map().volume_named("files").unwrap().id;
+        let clients = [("198.51.100.0/24".parse().unwrap(), Default::default())];
+        self.apply(ShareChange::SetAddress([198, 51, 100, 50].into()).of(id));
+        self.apply(ShareChange::Allow(clients.into()).of(id));
+        let generation = self.map().volumes[&id].share().unwrap().generation;
+        self.apply(
+            ShareChange::Assign {
+                generation,
+                to: Some(NodeId(1)),
+            }
+            .of(id),
+        );
         self.settle();
     }
 

@@ -108,6 +108,7 @@ impl<'a> FrontEnds<'a> {
             digests: None,
             node: None,
             node_addresses: Vec::new(),
+            share_address: None,
         };
         let socket = directory.join("csi.sock");
         let endpoint = tonic::transport::Endpoint::from_shared(format!("unix://{}", socket.display()))?;

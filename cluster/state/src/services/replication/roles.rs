@@ -387,6 +387,10 @@ fn check_demotion(group: &Group<'_>, term: u64) -> Result<(), Refusal> {
             group.name()
         )));
     }
+    group
+        .members
+        .iter()
+        .try_for_each(|member| member.check_not_served())?;
     for Volume {
         name,
         services,

@@ -89,8 +89,10 @@ impl Inspector {
             self.note_shutdown(&sample.map);
             let sample = Arc::new(sample);
             self.control().sample = Some((Instant::now(), Arc::clone(&sample)));
-            if let Err(error) = sender.send(&sample.report).await {
-                tracing::debug!(%error, "the leader did not take the agent's report");
+            let sent_at = Instant::now();
+            match sender.send(&sample.report).await {
+                Ok(()) => self.control().share_link.accepted_at = Some(sent_at),
+                Err(error) => tracing::debug!(%error, "the leader did not take the agent's report"),
             }
         }
     }
@@ -137,6 +139,7 @@ impl Inspector {
             rdma_error: control.rdma_error.clone(),
             failing_filters: control.failing_filters.clone(),
             silent_adapters: control.silent_adapters.clone(),
+            share_service: control.share_link.report(control.stopping),
             data_dir_free_bytes: control.data_dir_free_bytes,
             failed_task: supervisor::failure().map(str::to_owned),
             raft_error: match &monitor {
