@@ -132,6 +132,50 @@ tests:
 
   - interval: 1m
     input_series:
+      - { series: 'weft_health_check{instance="a", code="share_unavailable", severity="error", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - alertname: WeftShareUnavailable
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: critical }
+            exp_annotations: { summary: "share s is not served", runbook: "docs/operating/alerts.md#weftshareunavailable" }
+      - { alertname: WeftShareUnavailable, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="share_impaired", severity="warning", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - alertname: WeftShareImpaired
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: warning }
+            exp_annotations: { summary: "share s has a fault", runbook: "docs/operating/alerts.md#weftshareimpaired" }
+      - { alertname: WeftShareImpaired, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="share_without_standby", severity="warning", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - alertname: WeftShareWithoutStandby
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: warning }
+            exp_annotations: { summary: "no other node could take over share s", runbook: "docs/operating/alerts.md#weftsharewithoutstandby" }
+      - { alertname: WeftShareWithoutStandby, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'weft_health_check{instance="a", code="share_nearly_full", severity="warning", subject="s"}', values: '1x8 stale' }
+    alert_rule_test:
+      - alertname: WeftShareNearlyFull
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { subject: s, severity: warning }
+            exp_annotations: { summary: "share s is nearly full", runbook: "docs/operating/alerts.md#weftsharenearlyfull" }
+      - { alertname: WeftShareNearlyFull, eval_time: 20m, exp_alerts: [] }
+
+  - interval: 1m
+    input_series:
       - { series: 'weft_health_check{instance="a", code="backup_damaged", severity="warning", subject="s"}', values: '1x8 stale' }
     alert_rule_test:
       - alertname: WeftBackupDamaged
