@@ -1,11 +1,13 @@
 //! Shares, for the drives and for the Raft log. No share service runs, so the drives hold no file system.
 
+use std::net::IpAddr;
+
 use weft_node::local_cluster::Agents;
 use weft_proto::id::{NodeId, VolumeId};
 use weft_proto::nqn::Nqn;
 use weft_state::Command;
 use weft_state::command::NewVolume;
-use weft_state::hosts::Proof;
+use weft_state::hosts::{Network, Proof};
 use weft_state::shares::{SERVER_PREFIX, SHARE_BYTES_MIN, ShareChange as C, ShareClient};
 
 /// Adds the stopped share `files`, with an address and a client.
@@ -30,18 +32,19 @@ pub(crate) fn commands(model: &NewVolume, id: VolumeId) -> anyhow::Result<Vec<Co
         ..model.clone()
     };
     new.extra.share = true;
-    let client = ShareClient {
-        is_read_only: false,
-        trusts_root: true,
-        node: Some("nqn.2026-11.io.weft:csi:worker".parse()?),
+    let worker = |number: u8| -> anyhow::Result<(Network, ShareClient)> {
+        let client = ShareClient {
+            is_read_only: false,
+            trusts_root: true,
+            node: Some(format!("nqn.2026-11.io.weft:csi:worker{number}").parse()?),
+        };
+        Ok((IpAddr::from([192, 0, 2, number]).into(), client))
     };
-    let [kept, denied] =
-        ["192.0.2.7", "192.0.2.8"].map(|address| address.parse().map_err(anyhow::Error::msg));
-    let (kept, denied) = (kept?, denied?);
+    let (kept, denied) = (worker(7)?, worker(8)?);
     let server: Nqn = format!("{SERVER_PREFIX}n1").parse()?;
     let changes = [
-        C::Allow([(kept, client.clone()), (denied, client)].into()),
-        C::Deny([denied].into()),
+        C::Allow([kept, denied.clone()].into()),
+        C::Deny([denied.0].into()),
         C::Assign {
             generation: 0,
             to: Some(NodeId(1)),
