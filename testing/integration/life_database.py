@@ -1,16 +1,13 @@
 """PostgreSQL in a Linux guest, on a volume that the guest's kernel connects. Its clients run outside the guest."""
 
-import os
-import queue
 import shutil
 import signal
-import socket
 import subprocess
-import threading
 from collections import Counter
 from pathlib import Path
 
-from conftest import TOP, run
+from conftest import run
+from guest import Guest
 from life_servers import poll
 
 HOST = "nqn.2014-08.org.nvmexpress:uuid:6b1f2c3d-0000-4000-8000-000000000001"
@@ -55,51 +52,6 @@ def make_disk(directory):
     return directory / "programs.img"
 
 
-class Guest:
-    """Executes lines with chaos/guest/shell.sh. Its port 5432 is this machine's."""
-
-    def __init__(self, directory, disk):
-        self.lines = queue.Queue()
-        port = directory / "serial"
-        command = [TOP / "chaos/guest/run", TOP / "chaos/guest/shell.sh", "TLS=/opt/tls", "--"]
-        command += [
-            "-serial",
-            f"unix:{port},server=on,wait=off",
-            "-drive",
-            f"file={disk},format=raw,if=virtio,readonly=on",
-        ]
-        command += ["-netdev", "user,id=n0,hostfwd=tcp:127.0.0.1:5432-:5432"]
-        environment = os.environ | {"GUEST_TIMEOUT": "0", "TMPDIR": str(directory)}
-        self.process = subprocess.Popen(command, stdout=subprocess.PIPE, env=environment, start_new_session=True)
-        threading.Thread(target=self.read, args=[directory / "guest.log"], daemon=True).start()
-        self.wait()
-        self.port = socket.socket(socket.AF_UNIX)
-        self.port.connect(str(port))
-
-    def read(self, path):
-        with open(path, "ab", buffering=0) as log:
-            for line in self.process.stdout:
-                log.write(line)
-                self.lines.put(line.decode(errors="replace").rstrip())
-        self.lines.put("guest: done and ended")
-
-    def wait(self):
-        output = []
-        while "guest: done " not in (line := self.lines.get(timeout=900)):
-            output.append(line)
-        assert line.endswith("guest: done 0"), "\n".join([*output, line])
-        return "\n".join(output)
-
-    def shell(self, line):
-        self.port.sendall(f"{line}\n".encode())
-        return self.wait()
-
-    def kill(self):
-        if self.process.poll() is None:
-            os.killpg(self.process.pid, signal.SIGKILL)
-            self.process.wait()
-
-
 class Database:
     """`committed` counts the commits that each client was told of, by its run of pgbench and its number."""
 
@@ -114,7 +66,9 @@ class Database:
         cleanup.callback(self.cut_power)
 
     def boot(self):
-        self.guest = Guest(self.directory, self.disk)
+        disk = ["-drive", f"file={self.disk},format=raw,if=virtio,readonly=on"]
+        network = ["-netdev", "user,id=n0,hostfwd=tcp:127.0.0.1:5432-:5432"]
+        self.guest = Guest(self.directory, ["TLS=/opt/tls"], disk + network)
         prefix = installation()
         for line in (
             "dmesg -n 1; chmod 1777 /tmp; chmod 755 /; chmod 666 /dev/null /dev/urandom",
