@@ -146,9 +146,9 @@ impl Authenticator for HostAuthentication {
                 return;
             }
             Denied::NotAllowed => Denial::Forbidden(message),
-            Denied::Unavailable | Denied::Abandoned | Denied::Failed(_) | Denied::Rejected(_) => {
-                Denial::WrongSecret(message)
-            }
+            // A host that was just attached connects before each agent has fetched its secret. Health names a secret that is lost.
+            Denied::Unavailable => Denial::NotKnownYet,
+            Denied::Abandoned | Denied::Failed(_) | Denied::Rejected(_) => Denial::WrongSecret(message),
         };
         denials::record("nvme", peer, &denial);
     }
