@@ -447,10 +447,8 @@ impl Node for NodeService {
             required("volume_id", &request.volume_id)?,
             absolute("target_path", &request.path)?,
         );
-        let claims = self.claims();
-        let unpublish = move |_: &Host, id: &str| {
-            claims
-                .unmount(id, &target)
+        let unpublish = move |_: &Host, _: &str| {
+            mounts::unmount(&target)
                 .and_then(|()| mounts::remove(&target))
                 .map_err(failed)
         };

@@ -808,6 +808,38 @@ groups:
         annotations:
           summary: "the other site has stopped copying replication {{ $labels.subject }}"
           runbook: "docs/operating/alerts.md#weftreplicationpointold"
+      - alert: WeftShareUnavailable
+        expr: "(max by (subject) (weft_health_check{code=\"share_unavailable\"})) or max without (alertname, alertstate, severity) (ALERTS{alertname=\"WeftShareUnavailable\"}) and on () weft:leader_gap"
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "share {{ $labels.subject }} is not served"
+          runbook: "docs/operating/alerts.md#weftshareunavailable"
+      - alert: WeftShareImpaired
+        expr: "(max by (subject) (weft_health_check{code=\"share_impaired\"})) or max without (alertname, alertstate, severity) (ALERTS{alertname=\"WeftShareImpaired\"}) and on () weft:leader_gap"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "share {{ $labels.subject }} has a fault"
+          runbook: "docs/operating/alerts.md#weftshareimpaired"
+      - alert: WeftShareWithoutStandby
+        expr: "(max by (subject) (weft_health_check{code=\"share_without_standby\"})) or max without (alertname, alertstate, severity) (ALERTS{alertname=\"WeftShareWithoutStandby\"}) and on () weft:leader_gap"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "no other node could take over share {{ $labels.subject }}"
+          runbook: "docs/operating/alerts.md#weftsharewithoutstandby"
+      - alert: WeftShareNearlyFull
+        expr: "(max by (subject) (weft_health_check{code=\"share_nearly_full\"})) or max without (alertname, alertstate, severity) (ALERTS{alertname=\"WeftShareNearlyFull\"}) and on () weft:leader_gap"
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "share {{ $labels.subject }} is nearly full"
+          runbook: "docs/operating/alerts.md#weftsharenearlyfull"
       - alert: WeftAgentStarved
         expr: "(max by (subject) (weft_health_check{code=\"agent_starved\", severity=\"warning\"})) or max without (alertname, alertstate, severity) (ALERTS{alertname=\"WeftAgentStarved\"}) and on () weft:leader_gap"
         for: 1m

@@ -4,6 +4,7 @@
 //! different releases understand each other.
 
 pub(crate) mod links;
+pub(crate) mod shares;
 mod update;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -163,7 +164,7 @@ pub struct AgentStatus {
     pub silent_adapters: BTreeMap<String, Symptom>,
     /// The report of this server's share service, if one runs.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub share_service: Option<crate::shares::ShareService>,
+    pub share_service: Option<shares::ShareService>,
 }
 
 /// How long an agent remembers a stall.

@@ -25,8 +25,8 @@ use crate::{ClusterMap, ClusterState, Command, Refusal, Reply, invalid};
 
 pub use crate::command::shares::{ShareChange, ShareCommand};
 pub use crate::map::share::{Share, ShareClient};
+pub use crate::report::shares::{ShareOffer, ShareReport, ShareService};
 pub use clients::{CLIENTS_MAX, check_address, check_client};
-pub use service::{ShareOffer, ShareReport, ShareService};
 
 /// The port of a share with a floating address.
 pub const NFS_PORT: u16 = 2049;

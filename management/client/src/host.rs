@@ -479,6 +479,10 @@ pub(crate) fn host_access(map: &ClusterMap) -> Vec<HostAccess> {
 /// the server returns, and removing the last path would remove the block device.
 #[must_use]
 pub fn connect_lines(map: &ClusterMap, volume: &Volume) -> Vec<String> {
+    // Only a share's server may connect.
+    if volume.share().is_some() {
+        return Vec::new();
+    }
     connect_lines_to(map, volume, &volume.subnqn, Digests::ALL)
 }
 

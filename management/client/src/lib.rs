@@ -163,7 +163,7 @@ pub use secrets::{AgentHost, RevealedSecrets, SecretSummary, parse_secret};
 pub use security::{FIRST_ADMINISTRATOR, NodeSecurity, SecurityChange, SecurityStatus};
 pub use selection::SelectorScheduleInfo;
 pub use settings::{ClusterSettings, SettingsChange};
-pub use share::{PublishedShare, ShareAccess, ShareClientInfo, ShareInfo, ShareState, parse_share_address};
+pub use share::{PublishedShare, ShareAccess, ShareClientInfo, ShareInfo, ShareState};
 pub use shutdown::{SHUTDOWN_GRACE, SHUTDOWN_GRACE_MAX, ShutdownOutcome};
 pub use snapshot::{DeletedSnapshots, Reference, ScheduleInfo, SnapshotInfo};
 pub use stop_reservation::{StopRelease, StopReservationInfo};

@@ -15,6 +15,7 @@ use weft_state::healing::HealCommand;
 use weft_state::map::{DomainLevel, Drive, DriveHome, Phase, Pool, Volume};
 use weft_state::model::Need;
 use weft_state::redundancy::MissingDrives;
+use weft_state::shares::Share;
 use weft_state::{ClusterMap, Command};
 
 use crate::agent_state::AgentState;
@@ -185,6 +186,7 @@ impl Client {
                 .values()
                 .filter_map(|pool| outage.shortage(pool, &health)),
         );
+        verdict.reasons.extend(outage.stranded_shares(&stopped, &health));
         let key_holders = self.key_holders(&map).await;
         for (id, holders) in &key_holders {
             let lacking = stopped
@@ -250,6 +252,26 @@ impl<'a> Outage<'a> {
             absent,
             agents,
         }
+    }
+
+    /// Names the shares that a `stopped` node serves, and that no remaining node could take.
+    fn stranded_shares(&self, stopped: &BTreeSet<NodeId>, health: &ClusterHealth) -> Vec<String> {
+        let is_stranded = |(volume, share): &(&Volume, &Share)| {
+            let can_take = |(node, offer): (&NodeId, _)| {
+                !self.absent.contains(node) && self.map.share_obstacle(share, *node, Some(offer)).is_none()
+            };
+            health
+                .shares
+                .statuses
+                .get(&volume.id)
+                .is_some_and(|status| status.is_serving)
+                && share.server.is_some_and(|server| stopped.contains(&server))
+                && !health.shares.offers.iter().any(can_take)
+        };
+        let stranded = self.map.shares().filter(is_stranded);
+        stranded
+            .map(|(volume, _)| format!("share {} would have no server", volume.name))
+            .collect()
     }
 
     /// Warns if the data of `pool` would not fit the drives that are left.

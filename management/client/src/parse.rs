@@ -1,5 +1,6 @@
 //! Parsers for values as people write them. An error is a message with the value and the accepted form.
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use weft_proto::band::Geometry;
@@ -197,6 +198,22 @@ fn sum_of_terms(mut text: &str) -> Option<Duration> {
         text = rest;
     }
     Some(sum)
+}
+
+/// Parses a share's floating address. A prefix length, as `ip address` prints it, is accepted: each server uses that of its own interface.
+pub fn share_address(text: &str) -> Result<Ipv4Addr, String> {
+    let (address, prefix) = text.trim().split_once('/').unwrap_or((text.trim(), "32"));
+    let address = address
+        .parse()
+        .ok()
+        .filter(|_| prefix.parse::<u8>().is_ok_and(|bits| bits <= 32));
+    let address = address.ok_or_else(|| {
+        format!(
+            "`{:.60}` is not an IPv4 address; use the form 10.0.0.50",
+            escape(text)
+        )
+    })?;
+    weft_state::shares::check_address(address).map(|()| address)
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use weft_health::ShareStatus;
 use weft_message::{Reason, message};
 use weft_proto::id::VolumeId;
-use weft_proto::nqn::{Nqn, escape};
+use weft_proto::nqn::Nqn;
 use weft_state::hosts::Network;
 use weft_state::map::Volume;
 use weft_state::model::Operation;
@@ -66,22 +66,6 @@ pub struct PublishedShare {
     pub port: u16,
     /// The NVMe/TCP addresses of the agents.
     pub agents: Vec<SocketAddr>,
-}
-
-/// Reads a floating address. A prefix length, as `ip address` prints it, is accepted: each server uses that of its own interface.
-pub fn parse_share_address(text: &str) -> Result<Ipv4Addr, String> {
-    let (address, prefix) = text.trim().split_once('/').unwrap_or((text.trim(), "32"));
-    let address = address
-        .parse()
-        .ok()
-        .filter(|_| prefix.parse::<u8>().is_ok_and(|bits| bits <= 32));
-    let address = address.ok_or_else(|| {
-        format!(
-            "`{:.60}` is not an IPv4 address; use the form 10.0.0.50",
-            escape(text)
-        )
-    })?;
-    shares::check_address(address).map(|()| address)
 }
 
 fn share_named<'a>(map: &'a ClusterMap, name: &str) -> Result<(&'a Volume, &'a Share)> {
@@ -157,6 +141,10 @@ impl Client {
         is_free.map_err(|error| refusal::to_error(&error, &map))?;
         let mut spec = spec.clone();
         spec.options.is_share = true;
+        // XFS cannot be mounted without free space, so a thin share in a full pool could not fail over.
+        if known.is_none() {
+            spec.options.guarantee.get_or_insert(true);
+        }
         let existed = self.create_volume_if_not_exists(&spec).await?.existed;
         let id = share_named(&self.map_with(&spec.name).await?, &spec.name)?.0.id;
         if let Err(error) = self.propose(ShareChange::SetAddress(address).of(id)).await {
@@ -205,6 +193,26 @@ impl Client {
                 ))
                 .with_hint(message!(
                     "deny those entries, and allow the machines that should stay"
+                )));
+            }
+        }
+        for (network, own) in share
+            .clients
+            .iter()
+            .filter(|(network, _)| denied.contains(network))
+        {
+            let wider = share
+                .clients
+                .iter()
+                .filter(|(other, _)| !denied.contains(other) && other.covers(*network));
+            if let Some((other, rights)) = wider.max_by_key(|(other, _)| other.prefix_len())
+                && (own.is_read_only && !rights.is_read_only || !own.trusts_root && rights.trusts_root)
+            {
+                return Err(Error::refused(format!(
+                    "{network} would gain rights on share {name}, as part of {other}"
+                ))
+                .with_hint(message!(
+                    "deny that entry too, or give the rights with `weft share allow {name} {network}`"
                 )));
             }
         }
@@ -413,18 +421,26 @@ fn check_unused(share: &ShareInfo, verb: &str) -> Result<()> {
         .filter(|client| client.node.is_some())
         .map(|client| client.network.clone());
     let users = BTreeSet::from_iter(share.connected.iter().map(ToString::to_string).chain(nodes));
-    if users.is_empty() {
-        return Ok(());
-    }
     let (noun, name) = ("share".to_owned(), share.name.clone());
-    Err(Error::refused(format!(
-        "share {name} is in use by {}",
-        format_names(&Vec::from_iter(users))
-    ))
-    .because(Reason::InUse { noun, name })
-    .with_hint(message!(
-        "unmount it there first, or {verb} it with --force, and their programs will wait"
-    )))
+    let problem = match share.state {
+        _ if !users.is_empty() => format!(
+            "share {name} is in use by {}",
+            format_names(&Vec::from_iter(users))
+        ),
+        // Only a server knows the connections.
+        ShareState::Moving | ShareState::Unavailable if !share.clients.is_empty() => {
+            format!(
+                "share {name} is {}, and machines may be waiting for it",
+                share.state.label()
+            )
+        }
+        _ => return Ok(()),
+    };
+    Err(Error::refused(problem)
+        .because(Reason::InUse { noun, name })
+        .with_hint(message!(
+            "unmount it there first, or {verb} it with --force, and their programs will wait"
+        )))
 }
 
 #[cfg(test)]
@@ -434,7 +450,7 @@ mod tests {
     #[test]
     fn an_address_may_have_a_prefix_and_must_be_one_that_can_move() {
         for text in ["10.0.0.50", " 10.0.0.50/24 "] {
-            assert_eq!(parse_share_address(text), Ok(Ipv4Addr::new(10, 0, 0, 50)));
+            assert_eq!(crate::parse::share_address(text), Ok(Ipv4Addr::new(10, 0, 0, 50)));
         }
         for text in [
             "",
@@ -445,7 +461,7 @@ mod tests {
             "127.0.0.1",
             "0.0.0.0",
         ] {
-            assert!(parse_share_address(text).is_err(), "{text}");
+            assert!(crate::parse::share_address(text).is_err(), "{text}");
         }
     }
 }

@@ -145,6 +145,11 @@ pub enum Listed {
         /// The share's generation.
         generation: u64,
     },
+    /// A share that allows the node, and has no server. The entry's address means nothing.
+    Unserved {
+        /// The share's UUID, in hexadecimal.
+        uuid: String,
+    },
     /// An agent that the node can ask too.
     Agent,
 }
@@ -156,27 +161,22 @@ impl Listed {
     /// Returns the entries that the nodes of the claim `volume` are shown.
     #[must_use]
     pub fn entries(map: &ClusterMap, volume: &Volume) -> Vec<(Nqn, SocketAddr)> {
-        let server = volume
-            .share()
-            .filter(|share| share.address.is_none())
-            .and_then(|share| {
-                let endpoint = share.endpoint_on(map.nodes.get(&share.server?)?)?;
-                Some((
-                    format!("{}:{}", share_id(volume), share.generation),
-                    endpoint.into(),
-                ))
-            });
+        let Some(share) = volume.share().filter(|share| share.port.is_some()) else {
+            return Vec::new();
+        };
         // All shares list the same agents, so that a node's list of agents settles.
-        let agents = map
-            .nodes
-            .values()
-            .filter(|node| !node.witness && server.is_some());
-        let agents = agents
-            .rev()
-            .filter_map(|node| Some(("agent".to_owned(), node.nvme_address.parse().ok()?)));
-        let all = Vec::from_iter(agents.take(Self::AGENTS))
-            .into_iter()
-            .chain(server);
+        let agents = map.nodes.values().filter(|node| !node.witness).rev();
+        let agents = agents.filter_map(|node| Some(("agent".to_owned(), node.nvme_address.parse().ok()?)));
+        let agents: Vec<(String, SocketAddr)> = agents.take(Self::AGENTS).collect();
+        let id = share_id(volume);
+        let own = match share
+            .server
+            .and_then(|node| share.endpoint_on(map.nodes.get(&node)?))
+        {
+            Some(endpoint) => Some((format!("{id}:{}", share.generation), endpoint.into())),
+            None => agents.first().map(|(_, any)| (format!("{id}:none"), *any)),
+        };
+        let all = agents.into_iter().chain(own);
         all.filter_map(|(name, address)| Some((format!("{LISTED_PREFIX}{name}").parse().ok()?, address)))
             .collect()
     }
@@ -189,6 +189,11 @@ impl Listed {
             return Some(Self::Agent);
         }
         let (uuid, generation) = name.split_once(':')?;
+        if generation == "none" {
+            return Some(Self::Unserved {
+                uuid: uuid.to_owned(),
+            });
+        }
         Some(Self::Server {
             uuid: uuid.to_owned(),
             generation: generation.parse().ok()?,

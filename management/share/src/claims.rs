@@ -22,7 +22,7 @@ use crate::{lock, peers};
 
 const TABLE: &str = "weft_claims";
 
-/// The interval at which an agent is asked, and the time that it has to reply.
+/// The interval at which an agent is asked, and the time that it has to reply. That time doubles while none replies.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long an agent's reply counts. A reply with a higher generation wins meanwhile, since an agent that is cut off has an old map.
@@ -34,11 +34,21 @@ const RULES_INTERVAL: Duration = Duration::from_secs(10);
 /// The most agents that a claim remembers.
 const AGENTS_MAX: usize = 8;
 
-/// The options of a StorageClass that are for the file system of a volume.
-const LOCAL_OPTIONS: [&str; 2] = ["discard", "nodiscard"];
+/// The options of a StorageClass that are for the file system of a volume, or that each mount has.
+const IGNORED_OPTIONS: [&str; 5] = ["discard", "nodiscard", "nouuid", "vers=4.1", "nfsvers=4.1"];
 
-/// The options that would lose writes in a failover, or bypass the rules.
-const REFUSED_OPTIONS: [&str; 6] = ["soft", "softerr", "noresvport", "port", "addr", "proto"];
+/// The options that would lose writes in a failover, bypass the rules, or choose a version that is not served.
+const REFUSED_OPTIONS: [&str; 9] = [
+    "vers",
+    "nfsvers",
+    "minorversion",
+    "soft",
+    "softerr",
+    "noresvport",
+    "port",
+    "addr",
+    "proto",
+];
 
 /// A share that was published to this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +79,10 @@ struct Routes {
     replies: BTreeMap<String, (u64, Instant)>,
     /// The claims that the last agent did not list.
     unlisted: Vec<String>,
+    /// The claims that the last agent has listed without a server.
+    unserved: Vec<String>,
+    /// The questions since the last reply.
+    silences: u32,
     written: Option<(String, Instant)>,
 }
 
@@ -110,8 +124,12 @@ impl Claims {
     /// Says what is wrong with the share `id`, without calling its server.
     #[must_use]
     pub fn problem(&self, id: &str) -> Option<String> {
-        let is_unlisted = lock(&self.routes).unlisted.iter().any(|other| other == id);
-        is_unlisted.then(|| "the share has no server, or no longer allows this node".to_owned())
+        let routes = lock(&self.routes);
+        let has = |ids: &[String]| ids.iter().any(|other| other == id);
+        let denied = has(&routes.unlisted).then_some("the share no longer allows this node");
+        denied
+            .or(has(&routes.unserved).then_some("the share has no server"))
+            .map(str::to_owned)
     }
 
     /// Mounts a share at `path`, unless it is mounted there.
@@ -160,23 +178,27 @@ impl Claims {
                 &path,
             ],
         )
-        .context("cannot mount the share; the node's kernel needs the module nfsv4")
+        .with_context(|| {
+            let known = fs::read_to_string("/proc/filesystems").unwrap_or_default();
+            if known.contains("nfs4") {
+                format!("cannot mount the share with the options {options}")
+            } else {
+                "cannot mount the share; the node's kernel needs the module nfsv4".to_owned()
+            }
+        })
         .map(drop)
     }
 
-    /// Unmounts a share, and removes its rules.
+    /// Unmounts a share, and removes its rules. The calls to a share that no longer allows this node are failed, since they would wait for
+    /// ever. That affects every mount of the share, so it must not happen while a pod has one.
     pub fn unstage(&self, id: &str, path: &Path) -> anyhow::Result<()> {
-        self.unmount(id, path)?;
-        self.change(|routes| _ = routes.claims.remove(id))
-    }
-
-    /// Unmounts `path`. The calls to a share that is gone for this node are failed, since they would wait for ever.
-    pub fn unmount(&self, id: &str, path: &Path) -> anyhow::Result<()> {
-        if self.problem(id).is_some() && mounts::is_mount_point(path)? {
+        let is_denied = lock(&self.routes).unlisted.iter().any(|other| other == id);
+        if is_denied && mounts::is_mount_point(path)? {
             rustix::mount::unmount(path, UnmountFlags::FORCE)
                 .with_context(|| format!("cannot unmount {}", path.display()))?;
         }
-        mounts::unmount(path)
+        mounts::unmount(path)?;
+        self.change(|routes| _ = routes.claims.remove(id))
     }
 
     /// Asks the next agent where the shares are, and follows those that have moved. Returns the pause until the next call. It must not
@@ -200,9 +222,10 @@ impl Claims {
                 continue;
             };
             let host = weft_host::identity(&share_protocol::client_nqn(own_address));
-            let read =
-                async { tokio::time::timeout(POLL_INTERVAL, weft_initiator::discover(*agent, host)).await };
+            let patience = POLL_INTERVAL * 2_u32.pow(lock(&self.routes).silences.min(3));
+            let read = async { tokio::time::timeout(patience, weft_initiator::discover(*agent, host)).await };
             let Ok(Ok(entries)) = tokio::runtime::LocalRuntime::new()?.block_on(read) else {
+                lock(&self.routes).silences += 1;
                 continue;
             };
             let listed = entries
@@ -248,6 +271,8 @@ impl Routes {
     fn learn(&mut self, own_address: Ipv4Addr, listed: &[(Listed, SocketAddr)]) -> Vec<SocketAddrV4> {
         self.replies.retain(|_, (_, at)| at.elapsed() < REPLY_LIFETIME);
         self.unlisted.clear();
+        self.unserved.clear();
+        self.silences = 0;
         let mut moved = Vec::new();
         for (id, claim) in self
             .claims
@@ -273,10 +298,11 @@ impl Routes {
                             moved.push(claim.endpoint());
                         }
                     }
+                    (Listed::Unserved { uuid }, _) if *uuid == claim.uuid => self.unserved.push(id.clone()),
                     _ => {}
                 }
             }
-            if !self.replies.contains_key(&claim.uuid) {
+            if !self.replies.contains_key(&claim.uuid) && !self.unserved.contains(id) {
                 self.unlisted.push(id.clone());
             }
         }
@@ -293,12 +319,12 @@ fn mount_options(claim: &Claim, chosen: &[String]) -> anyhow::Result<String> {
     for option in chosen
         .iter()
         .flat_map(|list| list.split(','))
-        .filter(|option| !LOCAL_OPTIONS.contains(option))
+        .filter(|option| !IGNORED_OPTIONS.contains(option))
     {
         let name = option.split('=').next().unwrap_or_default();
         ensure!(
             !REFUSED_OPTIONS.contains(&name),
-            "the mount option {option} would break a failover; remove it from the StorageClass and the PersistentVolume"
+            "the mount option {option} does not work with a share; remove it from the StorageClass and the PersistentVolume"
         );
         options += &format!(",{option}");
     }
@@ -369,6 +395,12 @@ mod tests {
         assert!(routes.learn(OWN, &at(1, "10.0.0.1:20500")).is_empty());
         assert!(routes.learn(OWN, &[]).is_empty() && routes.unlisted.is_empty());
         assert!(rules(routes.claims.values()).contains("ip daddr set 10.0.0.2"));
+        routes.replies.clear();
+        let unserved = Listed::Unserved {
+            uuid: "aa".to_owned(),
+        };
+        routes.learn(OWN, &[(unserved, "10.0.0.1:4420".parse().unwrap())]);
+        assert!(routes.unlisted.is_empty() && routes.unserved == ["pvc"]);
         routes.learn(OWN, &at(3, "10.0.0.9:20500"));
         assert!(!rules(routes.claims.values()).contains("set"));
     }

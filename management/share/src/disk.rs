@@ -29,7 +29,7 @@ const SILENCE: Duration = Duration::from_millis(300);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Handover {
-    /// The last epoch of NFS-Ganesha. Clients see from a new epoch that they must repeat their uncommitted writes.
+    /// The last epoch of NFS-Ganesha, and at least the time of the last start or orderly end. Clients see from a new epoch that they must repeat their uncommitted writes.
     pub(crate) epoch: u64,
     /// The floating address at which the share was last served.
     pub(crate) address: Option<Ipv4Addr>,

@@ -83,19 +83,27 @@ LOG {{
   }}
 }}
 EXPORT {{
-  Export_Id = 1; Path = "{data}"; Pseudo = "/"; FSAL {{ Name = VFS; }}
+  Export_Id = {export}; Path = "{data}"; Pseudo = "/"; FSAL {{ Name = VFS; }}
   Protocols = 4; Transports = TCP; SecType = sys; PrivilegedPort = true; Access_Type = None;
   Anonymous_Uid = 65534; Anonymous_Gid = 65534;
 {clients}}}
 "#,
             address = endpoint.ip(),
             port = endpoint.port(),
+            export = export_id(id),
             grace = GRACE_PERIOD.as_secs(),
             plugins = plugins.unwrap_or_default(),
             records = records.display(),
             data = data.display(),
         )
     }
+}
+
+/// File handles contain this number. A copy of a share has the file system's UUID, and must not accept its source's handles.
+fn export_id(share_id: &str) -> u32 {
+    1 + share_id
+        .bytes()
+        .fold(0, |hash, byte| (hash * 257 + u32::from(byte)) % 65_521)
 }
 
 /// Checks that `path` can stand in a configuration file.

@@ -298,11 +298,10 @@ impl Service {
             let cut = post
                 .is_cut_off
                 .then(|| "neither the leader nor the volume replies".to_owned());
-            report.problem = report
-                .problem
-                .or(cut.filter(|_| post.ending_since.is_none()))
-                .or(overdue)
-                .or(self.exposure_problem.clone());
+            let problem = report.problem.or(cut.filter(|_| post.ending_since.is_none()));
+            let problem = problem.or(overdue).or(self.exposure_problem.clone());
+            // A program's error may have several lines.
+            report.problem = problem.map(|text| Vec::from_iter(text.split_whitespace()).join(" "));
             report
         };
         ShareService {

@@ -2,6 +2,8 @@
 //!
 //! Any step may wait for the volume for ever. So the [service](crate::service) watches each session, and cuts it off or aborts it.
 
+use std::collections::BTreeSet;
+use std::net::SocketAddrV4;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -34,6 +36,13 @@ const READ_AFTER: Duration = Duration::from_millis(1500);
 
 /// How long NFS-Ganesha may take to start, or go without a reply while the volume replies. Guessed.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Health names a server that has not replied for this long.
+const SLOW_REPLY: Duration = Duration::from_secs(5);
+const SILENT: &str = "NFS-Ganesha does not reply";
+
+/// The address of a share that was left for longer may have been given to another machine.
+const VACANT_SECONDS: u64 = 30;
 
 /// A session fails if NFS-Ganesha ends this often within [`CRASH_WINDOW`], so that another node can try.
 const CRASHES_MAX: usize = 3;
@@ -156,6 +165,8 @@ impl Session {
             tracing::warn!(share = name, "cannot unmount the share; retrying: {error:#}");
             std::thread::sleep(CHECK_INTERVAL);
         }
+        // Otherwise the host would connect again after the release, and count as an intruder.
+        let _ = self.machine.host.abort(&self.key);
         self.machine.release_if_asked(self.id, self.duty.generation);
         if let Err(error) = self.machine.disconnect(&self.key) {
             tracing::warn!(share = name, "cannot disconnect the share's volume: {error:#}");
@@ -176,7 +187,9 @@ impl Session {
         let floating = self.duty.address.map(Floating::new).transpose()?;
         if let Some(floating) = &floating {
             floating.check_not_permanent()?;
-            if handover.address != self.duty.address {
+            let was_vacant =
+                handover.agent.is_none() && weft_client::unix_now() > handover.epoch + VACANT_SECONDS;
+            if handover.address != self.duty.address || was_vacant {
                 floating.check_unused()?;
             }
         }
@@ -190,6 +203,7 @@ impl Session {
             self.stop_server();
             let _ = disk.leave(&Handover {
                 agent: None,
+                epoch: handover.epoch.max(weft_client::unix_now()),
                 ..handover
             });
         }
@@ -341,6 +355,7 @@ impl Session {
         floating.iter().for_each(|floating| floating.announce());
         let mut post = self.post();
         post.step = None;
+        post.report.connected = handover.peers.iter().map(|peer| *peer.ip()).collect();
         post.has_served = true;
         post.report.problem = None;
         post.report.clients_digest = duty.clients_digest;
@@ -358,6 +373,7 @@ impl Session {
         handover: &mut Handover,
     ) -> anyhow::Result<String> {
         let former_peers = handover.peers.clone();
+        let mut awaited = former_peers.clone();
         let started = Instant::now();
         let mut replied_at = started;
         let mut wakes = [100, 400, 1200, 2500]
@@ -385,14 +401,18 @@ impl Session {
             if Instant::now() >= check_due {
                 self.check_disk(disk, device, &duty)?;
                 if started.elapsed() > ganesha::GRACE_PERIOD {
+                    awaited.clear();
                     // On a full file system this succeeds once a client has removed files.
                     let _ = disk.take_reserve();
                 }
-                self.note_peers(disk, handover, wakes.peek().is_none() || floating.is_none())?;
+                self.note_peers(disk, handover, &mut awaited)?;
                 if ganesha::replies(duty.endpoint, CHECK_INTERVAL / 2) || !self.is_volume_quick(disk)? {
                     replied_at = Instant::now();
+                    self.post().report.problem.take_if(|problem| problem == SILENT);
                 } else if replied_at.elapsed() > REPLY_TIMEOUT {
-                    return Ok("NFS-Ganesha does not reply".to_owned());
+                    return Ok(SILENT.to_owned());
+                } else if replied_at.elapsed() > SLOW_REPLY {
+                    self.post().report.problem = Some(SILENT.to_owned());
                 }
                 check_due = Instant::now() + CHECK_INTERVAL;
             }
@@ -408,7 +428,10 @@ impl Session {
             ganesha.reload(&self.settings(disk, duty))?;
         }
         self.expose(floating, duty.clients.keys().copied().collect())?;
-        self.post().report.clients_digest = duty.clients_digest;
+        // A server that hangs has not read its configuration.
+        if ganesha::replies(duty.endpoint, CHECK_INTERVAL / 2) {
+            self.post().report.clients_digest = duty.clients_digest;
+        }
         Ok(())
     }
 
@@ -433,15 +456,20 @@ impl Session {
         Ok(())
     }
 
-    fn note_peers(&self, disk: &Disk, handover: &mut Handover, forgets_former: bool) -> anyhow::Result<()> {
+    /// Notes the connections, and the `awaited` ones of the former server until their machines are back.
+    fn note_peers(
+        &self,
+        disk: &Disk,
+        handover: &mut Handover,
+        awaited: &mut BTreeSet<SocketAddrV4>,
+    ) -> anyhow::Result<()> {
         let mut connected = peers::connected(self.duty.endpoint)?;
+        awaited.retain(|former| connected.iter().all(|peer| peer.ip() != former.ip()));
+        connected.extend(awaited.iter());
         self.post().report.connected = connected.iter().map(|peer| *peer.ip()).collect();
-        if !forgets_former {
-            connected.extend(&handover.peers);
-        }
-        if self.duty.address.is_some() && connected != handover.peers {
+        if connected != handover.peers {
             handover.peers = connected;
-            // The list only shortens a failover, and may not fit into a full file system.
+            // The list protects no data, and may not fit into a full file system.
             let _ = disk.leave(handover);
         }
         Ok(())

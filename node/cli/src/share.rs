@@ -5,7 +5,7 @@ mod serve;
 use std::net::Ipv4Addr;
 
 use clap::{Args, Subcommand};
-use weft_client::{ShareAccess, ShareInfo, ShareState, VolumeSpec, format_bytes, parse_share_address};
+use weft_client::{ShareAccess, ShareInfo, ShareState, VolumeSpec, format_bytes, parse};
 use weft_proto::band::Geometry;
 use weft_proto::compression::Compression;
 use weft_proto::nqn::escape;
@@ -21,7 +21,7 @@ use super::{Result, Session};
 /// `weft share …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum ShareCommand {
-    /// Create a file system that is served over NFS, and print the line that mounts it.
+    /// Create a file system that is served over NFS, and print the line that mounts it. The share's space is guaranteed by default.
     Create(CreateArgs),
     /// List the shares.
     List,
@@ -53,7 +53,7 @@ pub(crate) enum ShareCommand {
         /// Share name.
         name: String,
         /// An unused IPv4 address in a network of the servers.
-        #[arg(long, value_parser = parse_share_address)]
+        #[arg(long, value_parser = parse::share_address)]
         address: Ipv4Addr,
     },
     /// Grow a share while it is in use.
@@ -128,7 +128,7 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_parser = parse_size)]
     size: u64,
     /// An unused IPv4 address in a network of the servers. It moves with the share.
-    #[arg(long, value_parser = parse_share_address)]
+    #[arg(long, value_parser = parse::share_address)]
     address: Ipv4Addr,
     /// The IPv4 addresses or networks that may mount the share, separated by commas. Default: none.
     #[arg(long, value_name = "NETWORK", value_delimiter = ',')]

@@ -2,14 +2,14 @@
 
 use weft_proto::band::Geometry;
 use weft_proto::compression::Compression;
-use weft_proto::units::MIB;
 
 use super::{Derivation, VolumeOptions};
 use crate::Level;
+use crate::shares::SHARE_BYTES_MIN;
 
 fn all_set() -> VolumeOptions {
     VolumeOptions {
-        size_bytes: Some(MIB),
+        size_bytes: Some(SHARE_BYTES_MIN),
         pool: Some("scratch".into()),
         geometry: Some(Geometry { k: 2, m: 0 }),
         no_redundancy: true,

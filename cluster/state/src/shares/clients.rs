@@ -47,12 +47,16 @@ impl ClusterMap {
             return Ok(());
         }
         check_address(address).map_err(conflict)?;
+        if share.port.is_some() {
+            return Err(conflict(format!(
+                "share {} is a Kubernetes claim, whose nodes could not use an address; clone a snapshot, and give the clone the address",
+                volume.name
+            )));
+        }
         // A mount cannot follow to another address.
         volume.check_not_served()?;
         self.check_address_is_free(Some(volume.id), address)?;
-        share.clients.retain(|_, client| client.node.is_none());
         share.address = Some(address);
-        share.port = None;
         Ok(())
     }
 

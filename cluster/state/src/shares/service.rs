@@ -1,61 +1,10 @@
-//! What the share service of a node reports through its agent, and which nodes can serve a share.
+//! Which nodes can serve a share, and whether its server has the present clients.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use weft_proto::id::NodeId;
 
-use serde::{Deserialize, Serialize};
-use weft_proto::id::{NodeId, VolumeId};
-
-use super::Share;
+use super::{Share, ShareOffer};
 use crate::ClusterMap;
 use crate::map::NodeState;
-use crate::map::network::Network;
-
-/// The report of one node's share service.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ShareService {
-    /// Which shares the service can take.
-    pub offer: ShareOffer,
-    /// The shares that the service works on.
-    pub shares: BTreeMap<VolumeId, ShareReport>,
-}
-
-/// Which shares a service can take.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ShareOffer {
-    /// Why the service can take no share.
-    pub problem: Option<String>,
-    /// Says which other NFS server has the port of shares with a floating address.
-    pub rival: Option<String>,
-    /// The service or its agent is about to exit.
-    pub is_stopping: bool,
-    /// The networks of the machine's interfaces.
-    pub networks: BTreeSet<Network>,
-}
-
-/// One share, as its server sees it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ShareReport {
-    /// The generation that the report is about.
-    pub generation: u64,
-    /// Whether the NFS server replies to clients.
-    pub is_serving: bool,
-    /// Why the share is not served, unless it is only starting, or what else is wrong.
-    pub problem: Option<String>,
-    /// The clients for which the filter and the NFS server are configured, as a [`Share::clients_digest`].
-    pub clients_digest: u64,
-    /// The machines that have a connection.
-    pub connected: BTreeSet<Ipv4Addr>,
-    /// The size of the file system.
-    pub total_bytes: u64,
-    /// The space that files and the file system itself take.
-    pub used_bytes: u64,
-    /// The size of the device when the file system was last grown.
-    pub device_bytes: u64,
-}
 
 impl Share {
     /// Returns a number that changes with the clients and their rights. It is the same in every release.

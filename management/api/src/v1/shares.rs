@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::Deserialize;
 use weft_client::values::Network;
-use weft_client::{ShareAccess, ShareInfo, VolumeSpec, parse_share_address};
+use weft_client::{ShareAccess, ShareInfo, VolumeSpec, parse};
 
 use super::Force;
 use crate::Failure;
@@ -79,7 +79,7 @@ pub(super) fn operations() -> Vec<Operation> {
             &["share set"],
             "Give a share that is not served its floating address",
             async |call, given: Address| {
-                let address = parse_share_address(&given.address).map_err(Failure::invalid)?;
+                let address = parse::share_address(&given.address).map_err(Failure::invalid)?;
                 Ok(Json(
                     call.client().set_share_address(&call["share"], address).await?,
                 ))
@@ -161,7 +161,7 @@ struct NewShare {
     encrypt: bool,
     /// The compression codec. Default: the pool's.
     compression: Option<Codec>,
-    /// Set the share's whole size aside in its pool.
+    /// Set the share's whole size aside in its pool. Default: true.
     guarantee: Option<bool>,
 }
 
@@ -222,7 +222,7 @@ fn access(texts: &[String], read_only: bool, trust_root: bool) -> Result<ShareAc
 }
 
 async fn create(call: Call, new: NewShare) -> Result<Created<ShareInfo>> {
-    let address = parse_share_address(&new.address).map_err(Failure::invalid)?;
+    let address = parse::share_address(&new.address).map_err(Failure::invalid)?;
     let access = access(&new.allow, new.read_only, new.trust_root)?;
     let mut spec = VolumeSpec::new(new.name.0, new.size_bytes.0);
     spec.options.pool = new.pool.map(|pool| pool.0).or(spec.options.pool);
