@@ -291,13 +291,15 @@ def test_a_claim_follows_its_share_and_is_cloned_and_expanded(site, clients):
 
     # While the share has no server, one pod leaves and another has a write waiting.
     nodes[0].publish(claim, "/pods/other")
-    first.shell(f"exec 6> {pod}/waiting")
+    # Only the writer has the file open, since each close would wait for the write.
+    write = "touch /tmp/opened; wait_for test -e /tmp/go; echo kept | dd conv=fsync status=none; echo $? > /tmp/status"
+    first.shell(f"({write}) > {pod}/waiting & wait_for test -e /tmp/opened")
     site.weft("share", "stop", claim, "--force")
     assert "claim" in site.command("share", "set", claim, "--address", ADDRESS, check=False).stderr
-    first.shell("(echo kept | dd conv=fsync status=none >&6; echo $? > /tmp/status) & sleep 12")
+    first.shell("touch /tmp/go; sleep 12")
     nodes[0].call("NodeUnpublishVolume", (1, claim), (2, "/pods/other"))
     site.weft("share", "start", claim)
-    assert first.shell("wait_for test -s /tmp/status; exec 6>&-; cat /tmp/status") == "0"
+    assert first.shell("wait_for test -s /tmp/status; cat /tmp/status") == "0"
     assert second.shell(f"cat {pod}/waiting") == "kept"
 
     controller.call("ControllerExpandVolume", (1, claim), (2, [(1, 2 << 30)]))
