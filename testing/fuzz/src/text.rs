@@ -34,7 +34,8 @@ pub fn run(data: &[u8]) {
         parse::moment(&text).map(|moment| assert!(moment.start(1 << 31) <= moment.end(1 << 31))),
         text.parse::<weft_state::services::TimeOfDay>()
             .map(|time| assert_eq!(time.to_string().parse(), Ok(time))),
-        parse::share_address(&text).map(|address| assert_eq!(parse::share_address(&address.to_string()), Ok(address))),
+        parse::share_address(&text)
+            .map(|address| assert_eq!(parse::share_address(&address.to_string()), Ok(address))),
         parse::nqn(&text).map(|nqn| assert_eq!(parse::nqn(&nqn.to_string()), Ok(nqn))),
         text.parse::<Network>()
             .map(|network| assert_eq!(network.to_string().parse(), Ok(network))),
