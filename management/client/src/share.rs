@@ -131,7 +131,8 @@ impl Client {
             .and_then(|share| share.address)
             .filter(|other| *other != address)
         {
-            let (noun, name) = ("share".to_owned(), spec.name.clone());
+            let noun = "share".to_owned();
+            let name = spec.name.clone();
             let refused = Error::refused(format!("share {name} already exists, with the address {other}"));
             return Err(refused
                 .because(Reason::Differs { noun, name })
@@ -421,7 +422,8 @@ fn check_unused(share: &ShareInfo, verb: &str) -> Result<()> {
         .filter(|client| client.node.is_some())
         .map(|client| client.network.clone());
     let users = BTreeSet::from_iter(share.connected.iter().map(ToString::to_string).chain(nodes));
-    let (noun, name) = ("share".to_owned(), share.name.clone());
+    let noun = "share".to_owned();
+    let name = share.name.clone();
     let problem = match share.state {
         _ if !users.is_empty() => format!(
             "share {name} is in use by {}",

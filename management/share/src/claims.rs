@@ -336,7 +336,8 @@ fn mount_options(claim: &Claim, chosen: &[String]) -> anyhow::Result<String> {
 /// A pod's traffic may leave under the node's address, which a share allows. So the node forwards no connection from a privileged port
 /// to a port of a claim, even before the first claim is staged.
 fn rules<'a>(claims: impl Iterator<Item = &'a Claim>) -> String {
-    let (mut out, mut back) = (String::new(), String::new());
+    let mut out = String::new();
+    let mut back = String::new();
     for Claim {
         own_address,
         port,

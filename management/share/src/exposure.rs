@@ -111,7 +111,8 @@ impl Floating {
 
     /// Tells the network that the address is here, for longer than a former server may still claim it.
     pub(crate) fn announce(&self) {
-        let (interface, address) = (self.interface.clone(), self.address.addr().to_string());
+        let interface = self.interface.clone();
+        let address = self.address.addr().to_string();
         std::thread::spawn(move || {
             // Each call takes a second, and fails once the share has left and the address is no longer this machine's.
             for _ in 0..ADDRESS_SECONDS + 2 {
@@ -151,7 +152,8 @@ impl Exposure {
     /// Exposes a share as `port` says. The filter comes before a new address, and goes after a former one.
     pub(crate) fn set(&mut self, id: VolumeId, port: Option<Port>) -> anyhow::Result<()> {
         let floating = |port: Option<&Port>| port.and_then(|port| port.floating.clone());
-        let (former, next) = (floating(self.ports.get(&id)), floating(port.as_ref()));
+        let former = floating(self.ports.get(&id));
+        let next = floating(port.as_ref());
         if let Some(Floating { interface, address }) = former.as_ref().filter(|_| former != next) {
             // The address may have expired already.
             let _ = run_script(
