@@ -1,6 +1,7 @@
 //! Copies of a stopped agent's data directory.
 
 use std::fs;
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -34,11 +35,31 @@ fn copy_directory(from: &Path, to: &Path) -> std::io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let target = to.join(entry.file_name());
-        if entry.file_type()?.is_dir() {
+        // An agent makes its sockets anew at each start.
+        let kind = entry.file_type()?;
+        if kind.is_dir() {
             copy_directory(&entry.path(), &target)?;
-        } else {
+        } else if !kind.is_socket() {
             fs::copy(entry.path(), target)?;
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_with_a_socket_is_restored() {
+        let root = tempfile::tempdir().unwrap();
+        let data_dir = root.path().join("data");
+        fs::create_dir(&data_dir).unwrap();
+        fs::write(data_dir.join("log"), "old").unwrap();
+        std::os::unix::net::UnixListener::bind(data_dir.join("socket")).unwrap();
+        let backup = Backup::take(&data_dir).unwrap();
+        fs::write(data_dir.join("log"), "new").unwrap();
+        backup.restore().unwrap();
+        assert_eq!(fs::read_to_string(data_dir.join("log")).unwrap(), "old");
+    }
 }
