@@ -117,13 +117,19 @@ fn run_checker(
     }
 }
 
+/// Whether the file system mounted at `directory` has shut down. The check costs one system call.
+#[must_use]
+pub fn has_shut_down(directory: &Path) -> bool {
+    // After a shutdown, stat still succeeds on ext4. Both file systems fail getxattr then, before they read anything.
+    rustix::fs::getxattr(directory, "user.weft", &mut [0_u8; 1]) == Err(Errno::IO)
+}
+
 /// Returns why the file system mounted at `directory` fails I/O, or `None` if it works.
 pub fn failure(directory: &Path) -> anyhow::Result<Option<String>> {
     let entry =
         mounts::entry(directory).with_context(|| format!("cannot examine {}", directory.display()))?;
     let has = |options: &str, wanted: &str| options.split(',').any(|option| option == wanted);
-    // After a shutdown, stat still succeeds on ext4. Both file systems fail getxattr then, before they read anything.
-    let state = if rustix::fs::getxattr(directory, "user.weft", &mut [0_u8; 1]) == Err(Errno::IO) {
+    let state = if has_shut_down(directory) {
         "has shut down"
     } else if has(&entry.filesystem_options, "emergency_ro")
         || has(&entry.filesystem_options, "ro") && has(&entry.mount_options, "rw")

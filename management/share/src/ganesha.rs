@@ -6,6 +6,7 @@ use std::net::{SocketAddrV4, TcpStream};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -30,6 +31,9 @@ const PROBE_PORTS: std::ops::Range<u16> = 560..580;
 
 /// A call of NFS 4's procedure NULL without credentials, with its record mark (RFC 5531).
 const NULL_CALL: [u32; 11] = [0x8000_0028, 1, 0, 2, 100_003, 4, 0, 0, 0, 0, 0];
+
+/// What the server logs once it enforces the exports of a reload.
+const RELOADED: &str = "Reread exports complete";
 
 /// The settings of one process.
 pub(crate) struct Settings<'a> {
@@ -77,7 +81,7 @@ NFSv4 {{
 NFS_KRB5 {{ Active_krb5 = false; }}
 GRPC {{ Grpc_Enable = false; }}
 LOG {{
-  Default_Log_Level = WARN; COMPONENTS {{ DBUS = FATAL; }}
+  Default_Log_Level = WARN; COMPONENTS {{ DBUS = FATAL; CONFIG = EVENT; }}
   FORMAT {{
     date_format = none; time_format = none; EPOCH = false; HOSTNAME = false; PROGNAME = false; PID = false; THREAD_NAME = false;
   }}
@@ -122,6 +126,7 @@ pub(crate) struct Ganesha {
     config: PathBuf,
     plugins: Option<PathBuf>,
     last_line: Arc<Mutex<String>>,
+    is_reloading: Arc<AtomicBool>,
 }
 
 impl Ganesha {
@@ -182,11 +187,16 @@ impl Ganesha {
         let mut child = spawned.context("cannot run setpriv")?;
         let last_line = Arc::<Mutex<String>>::default();
         let log = BufReader::new(child.stderr.take().context("NFS-Ganesha has no log")?);
-        let (last, name) = (Arc::clone(&last_line), name.to_owned());
+        let is_reloading = Arc::<AtomicBool>::default();
+        let last = Arc::clone(&last_line);
+        let reloading = Arc::clone(&is_reloading);
+        let name = name.to_owned();
         std::thread::spawn(move || {
             for line in log.split(b'\n').map_while(Result::ok) {
                 let line = escape(String::from_utf8_lossy(&line).trim());
-                if !is_routine(&line) {
+                if line.contains(RELOADED) {
+                    reloading.store(false, Ordering::Relaxed);
+                } else if !is_routine(&line) {
                     tracing::info!(share = name, "NFS-Ganesha: {line}");
                     *lock(&last) = line;
                 }
@@ -197,12 +207,19 @@ impl Ganesha {
             config,
             plugins,
             last_line,
+            is_reloading,
         })
     }
 
-    /// Has the server use the clients of `settings`.
+    /// Whether the server has yet to finish the last [`Self::reload`].
+    pub(crate) fn is_reloading(&self) -> bool {
+        self.is_reloading.load(Ordering::Relaxed)
+    }
+
+    /// Asks the server to use the clients of `settings`. Signals are not queued, so the last reload must have finished.
     pub(crate) fn reload(&self, settings: &Settings<'_>) -> anyhow::Result<()> {
         write_config(&self.config, settings, self.plugins.as_deref())?;
+        self.is_reloading.store(true, Ordering::Relaxed);
         Ok(rustix::process::kill_process(
             Pid::from_child(&self.child),
             Signal::HUP,
@@ -232,6 +249,7 @@ fn is_routine(line: &str) -> bool {
         "Cannot register NFS",
         "Ganesha Version",
         ":LOG :NULL",
+        ":CONFIG :EVENT",
         "RADOS URLs",
         "recv errno 104",
     ]

@@ -41,6 +41,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 const SLOW_REPLY: Duration = Duration::from_secs(5);
 const SILENT: &str = "NFS-Ganesha does not reply";
 
+const SHUT_DOWN: &str = "the file system has shut down, and the kernel's log says why";
+
 /// The address of a share that was left for longer may have been given to another machine.
 const VACANT_SECONDS: u64 = 30;
 
@@ -94,6 +96,12 @@ pub(crate) struct Session {
     key: String,
     directory: PathBuf,
     ganesha: PathBuf,
+}
+
+/// The list of clients that NFS-Ganesha was given last.
+struct Loaded {
+    clients_digest: u64,
+    since: Instant,
 }
 
 /// The service has asked the session to end.
@@ -381,6 +389,10 @@ impl Session {
             .into_iter()
             .peekable();
         let mut check_due = started;
+        let mut loaded = Loaded {
+            clients_digest: self.post().report.clients_digest,
+            since: started,
+        };
         loop {
             let duty = self.duty()?;
             if self.post().is_cut_off {
@@ -389,8 +401,14 @@ impl Session {
             if let Some(end) = self.server_end() {
                 return Ok(end);
             }
+            // Until the server is stopped, a file system that has shut down gives clients errors.
+            if check::has_shut_down(&disk.root) {
+                bail!(SHUT_DOWN);
+            }
             self.confirm_access_if_due(disk)?;
-            self.follow_clients(disk, &duty, floating)?;
+            if !self.follow_clients(disk, &duty, floating, &mut loaded)? {
+                return Ok("NFS-Ganesha has not read the list of clients".to_owned());
+            }
             // A client's reply needs the announcement of the address, which may be lost or late.
             if floating.is_some() && wakes.next_if(|after| started.elapsed() >= *after).is_some() {
                 let unseen = &former_peers - &peers::connected(duty.endpoint)?;
@@ -420,25 +438,39 @@ impl Session {
         }
     }
 
-    fn follow_clients(&self, disk: &Disk, duty: &Duty, floating: Option<&Floating>) -> anyhow::Result<()> {
-        if self.post().report.clients_digest == duty.clients_digest {
-            return Ok(());
+    /// Reports a list of clients once both NFS-Ganesha and the packet filter enforce that list. Returns `false` if a reload hangs.
+    fn follow_clients(
+        &self,
+        disk: &Disk,
+        duty: &Duty,
+        floating: Option<&Floating>,
+        loaded: &mut Loaded,
+    ) -> anyhow::Result<bool> {
+        let mut post = self.post();
+        let Some(ganesha) = &post.ganesha else {
+            return Ok(true);
+        };
+        if ganesha.is_reloading() {
+            return Ok(loaded.since.elapsed() < REPLY_TIMEOUT);
         }
-        if let Some(ganesha) = &self.post().ganesha {
-            ganesha.reload(&self.settings(disk, duty))?;
+        if loaded.clients_digest == duty.clients_digest {
+            post.report.clients_digest = duty.clients_digest;
+            return Ok(true);
         }
+        ganesha.reload(&self.settings(disk, duty))?;
+        drop(post);
+        *loaded = Loaded {
+            clients_digest: duty.clients_digest,
+            since: Instant::now(),
+        };
         self.expose(floating, duty.clients.keys().copied().collect())?;
-        // A server that hangs has not read its configuration.
-        if ganesha::replies(duty.endpoint, CHECK_INTERVAL / 2) {
-            self.post().report.clients_digest = duty.clients_digest;
-        }
-        Ok(())
+        Ok(true)
     }
 
     /// Fails if the file system has shut down, and grows it with its volume.
     fn check_disk(&self, disk: &Disk, device: &Path, duty: &Duty) -> anyhow::Result<()> {
         if check::failure(&disk.root)?.is_some() {
-            bail!("the file system has shut down, and the kernel's log says why");
+            bail!(SHUT_DOWN);
         }
         if self.post().report.device_bytes < duty.size_bytes {
             let grown = self.machine.host.grow(&self.key, duty.size_bytes);
