@@ -40,7 +40,7 @@
  *   protection: Protection | null, allows: Operation[], share: boolean, replication: string | null, pinned_to: string | null}} Volume
  * @typedef {"change" | "write" | "use" | "attach" | "move" | "export" | "schedule" | "flatten"} Operation
  * @typedef {{network: string, read_only: boolean, trust_root: boolean, node: string | null}} ShareClient
- * @typedef {{name: string, state: string, problem: string | null, pool: string, size_bytes: number, used_bytes: number | null,
+ * @typedef {{name: string, state: string, problem: string | null, pool: string, size_bytes: number, guarantee: boolean, used_bytes: number | null,
  *   address: string | null, port: number | null, mount: string | null, server: string | null, standbys: string[],
  *   clients: ShareClient[], connected: string[]}} Share
  * @typedef {{name: string, created_at: number, exclusive_bytes: number | null, clones: string[], holds: string[],

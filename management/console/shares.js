@@ -119,6 +119,7 @@ export async function sharePage({ caller, name }) {
       ["Problem", share.problem && span(...prose(share.problem))],
       ["Mount", share.mount && h("code", { class: "command" }, share.mount)],
       ["Size", bytes(share.size_bytes) + (share.used_bytes === null ? "" : `, of which ${bytes(share.used_bytes)} are used`)],
+      ["Space", share.guarantee ? "guaranteed" : "thin"],
       ["Server", share.server && link("node", share.server)],
       ["Standbys", share.standbys.length > 0 && joined(share.standbys.map((node) => link("node", node)))],
       ["Connected", share.connected.join(", ")],

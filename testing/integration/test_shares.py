@@ -211,7 +211,7 @@ def test_a_share_grows_and_its_clone_is_a_share_of_its_own(site, clients, share)
     move(site, "copy")
     assert first.shell("echo more >> /copy/file && cat /copy/file /mnt/file").split() == ["before", "more", "after"]
     assert "in use by" in site.command("share", "delete", "copy", check=False).stderr
-    assert site.weft("volume", "show", share)["info"]["guarantee"]
+    assert site.weft("share", "show", share)["guarantee"] and site.weft("share", "show", "copy")["guarantee"]
 
     # The mount of a share does not slip into another copy at the same address.
     site.weft("share", "stop", "copy", "--force")
@@ -224,6 +224,9 @@ def test_a_share_grows_and_its_clone_is_a_share_of_its_own(site, clients, share)
     site.weft("share", "delete", "copy", "--force")
     refused = site.command("volume", "attach", share, "--host", "nqn.2026-01.test:host", check=False)
     assert refused.returncode != 0 and "share" in refused.stderr
+    assert "only host" in site.command("volume", "detach", share, "--host", "nqn.2026-01.test:host", check=False).stderr
+    again = ["share", "create", share, "--size=2GiB", f"--address={ADDRESS}", "--allow=10.0.0.0/8"]
+    assert "other clients" in site.command(*again, check=False).stderr
 
 
 def test_a_full_share_fails_over(site, clients, share):
@@ -279,6 +282,7 @@ def test_a_claim_follows_its_share_and_is_cloned_and_expanded(site, clients):
         node.client.shell(f"as_user 'echo $(hostname) >> {pod}/names'")
     assert first.shell(f"cat {pod}/names").split() == ["client1", "client2"]
     server, port = site.server_of(claim), site.weft("share", "show", claim)["port"]
+    assert site.weft("share", "show", claim)["guarantee"]
     first.shell(f"! as_user 'nc -w 2 {server.address} {port} < /dev/null'")
 
     nodes[0].restart()

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_message::message;
 use weft_proto::fabrics::TransportType;
 use weft_proto::id::{ClusterId, NodeId};
 use weft_proto::nqn::{self, Nqn};
@@ -369,6 +370,14 @@ impl Client {
     pub async fn detach_host(&self, volume: &str, host: &str) -> Result<Detachment> {
         let map = self.map_with(volume).await?;
         let volume = volume_named(&map, volume)?;
+        if volume.share().is_some() {
+            let name = &volume.name;
+            return Err(
+                Error::refused(format!("{name} is a share, whose only host is its server")).with_hint(
+                    message!("use `weft share move {name} --to NODE`, or `weft share stop {name}`"),
+                ),
+            );
+        }
         let Some(host) = allowed_host(volume, host) else {
             // Callers take `NotFound` to mean that an earlier detach has finished, so wait for that detach first.
             self.wait_for_withdrawal(&map, volume).await?;

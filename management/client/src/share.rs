@@ -14,12 +14,16 @@ use weft_state::hosts::Network;
 use weft_state::map::Volume;
 use weft_state::model::Operation;
 use weft_state::scope::Listing;
+use weft_state::services::ServiceCommand;
+use weft_state::settings::StoredOptions;
 use weft_state::shares::{self, Share, ShareChange, ShareClient};
 use weft_state::{ClusterMap, Feature, Scope};
 
 use crate::node::node_named;
 use crate::share_protocol::share_id;
-use crate::{Client, DeletedVolume, Error, Result, VolumeSpec, format_names, poll_interval, refusal};
+use crate::{
+    Client, DeletedVolume, Error, ErrorKind, Result, VolumeSpec, format_names, poll_interval, refusal,
+};
 
 pub use info::{ShareClientInfo, ShareInfo, ShareState};
 
@@ -38,7 +42,7 @@ pub struct ShareAccess {
 }
 
 impl ShareAccess {
-    fn change(&self) -> Result<ShareChange> {
+    fn clients(&self) -> Result<BTreeMap<Network, ShareClient>> {
         self.networks
             .iter()
             .try_for_each(|network| shares::check_client(*network))
@@ -48,12 +52,11 @@ impl ShareAccess {
             trusts_root: self.trust_root,
             node: None,
         };
-        Ok(ShareChange::Allow(
-            self.networks
-                .iter()
-                .map(|network| (*network, client.clone()))
-                .collect(),
-        ))
+        Ok(self
+            .networks
+            .iter()
+            .map(|network| (*network, client.clone()))
+            .collect())
     }
 }
 
@@ -118,7 +121,7 @@ impl Client {
         address: Ipv4Addr,
         access: &ShareAccess,
     ) -> Result<(ShareInfo, bool)> {
-        let allow = access.change()?;
+        let clients = access.clients()?;
         shares::check_address(address).map_err(Error::invalid)?;
         let mut scope = Scope::named(&spec.name);
         if self.map_without_volumes().await?.supports(Feature::Shares) {
@@ -126,17 +129,15 @@ impl Client {
         }
         let map = self.map_of(&scope).await?;
         let known = map.volume_named(&spec.name);
-        if let Some(other) = known
+        if let Some(difference) = known
             .and_then(Volume::share)
-            .and_then(|share| share.address)
-            .filter(|other| *other != address)
+            .and_then(|share| difference(share, address, &clients))
         {
             let noun = "share".to_owned();
             let name = spec.name.clone();
-            let refused = Error::refused(format!("share {name} already exists, with the address {other}"));
-            return Err(refused
-                .because(Reason::Differs { noun, name })
-                .with_hint("choose another name"));
+            let hint = message!("choose another name, or see `weft share show {name}`");
+            let refused = Error::refused(format!("share {name} already exists, with {difference}"));
+            return Err(refused.because(Reason::Differs { noun, name }).with_hint(hint));
         }
         let is_free = map.check_address_is_free(known.map(|volume| volume.id), address);
         is_free.map_err(|error| refusal::to_error(&error, &map))?;
@@ -154,7 +155,7 @@ impl Client {
             }
             return Err(error);
         }
-        self.propose(allow.of(id)).await?;
+        self.propose(ShareChange::Allow(clients).of(id)).await?;
         let created = self.wait_for_share(id, "was created").await?;
         Ok((created, existed))
     }
@@ -167,7 +168,7 @@ impl Client {
 
     /// Lets machines mount a share, or changes their rights. Waits until the server enforces that.
     pub async fn allow_share_clients(&self, name: &str, access: &ShareAccess) -> Result<ShareInfo> {
-        self.change_share(name, access.change()?, "allows the clients")
+        self.change_share(name, ShareChange::Allow(access.clients()?), "allows the clients")
             .await
     }
 
@@ -348,9 +349,7 @@ impl Client {
             .await?;
         // A share that is not served admits no client, and its next server starts with the new list.
         match self.wait_for_share(volume.id, "no longer allows the node").await {
-            Err(error)
-                if *error.reason() != Reason::InProgress && error.kind() == crate::ErrorKind::Refused =>
-            {
+            Err(error) if *error.reason() != Reason::InProgress && error.kind() == ErrorKind::Refused => {
                 Ok(())
             }
             waited => waited.map(drop),
@@ -358,9 +357,29 @@ impl Client {
     }
 
     async fn change_share(&self, name: &str, change: ShareChange, done: &str) -> Result<ShareInfo> {
-        let id = share_named(&self.map_with(name).await?, name)?.0.id;
-        self.propose(change.of(id)).await?;
-        self.wait_for_share(id, done).await
+        let map = self.map_with(name).await?;
+        let (volume, _) = share_named(&map, name)?;
+        let admits_clients = matches!(change, ShareChange::Allow(_));
+        self.propose(change.of(volume.id)).await?;
+        if admits_clients && volume.services.extra.guarantee.is_none() {
+            self.offer_guarantee(volume.id).await?;
+        }
+        self.wait_for_share(volume.id, done).await
+    }
+
+    /// Guarantees the space of a claim or a copy, which began thin. Without room for that the share stays thin, and is served.
+    async fn offer_guarantee(&self, volume: VolumeId) -> Result<()> {
+        let chosen = StoredOptions {
+            guarantee: Some(true),
+            ..StoredOptions::default()
+        };
+        match self
+            .propose(ServiceCommand::SetExtraOptions { volume, chosen }.into())
+            .await
+        {
+            Err(error) if error.kind() != ErrorKind::Refused => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Waits until a share's server agrees with the share's record. `done` says what the caller has changed.
@@ -411,6 +430,17 @@ impl Client {
             }
             tokio::time::sleep(poll_interval(started.elapsed())).await;
         }
+    }
+}
+
+/// Says how `share` differs from one that is being created. An interrupted creation has not set the address or the clients yet.
+fn difference(share: &Share, address: Ipv4Addr, clients: &BTreeMap<Network, ShareClient>) -> Option<String> {
+    match share.address {
+        Some(other) if other != address => Some(format!("the address {other}")),
+        _ if !share.clients.is_empty() && share.clients != *clients => {
+            Some("other clients or rights".to_owned())
+        }
+        _ => None,
     }
 }
 

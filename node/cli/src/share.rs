@@ -25,7 +25,7 @@ pub(crate) enum ShareCommand {
     Create(CreateArgs),
     /// List the shares.
     List,
-    /// Show one share, with its server, its clients and the line that mounts it.
+    /// Show a share's server, clients and mount command.
     Show {
         /// Share name.
         name: String,
@@ -40,7 +40,7 @@ pub(crate) enum ShareCommand {
         #[command(flatten)]
         rights: RightsArgs,
     },
-    /// Take addresses or networks off a share's list. Their programs wait, and lose their locks.
+    /// Take addresses or networks off a share's list. Programs on those machines wait, and lose their locks.
     Deny {
         /// Share name.
         name: String,
@@ -72,11 +72,11 @@ pub(crate) enum ShareCommand {
         #[arg(long, value_name = "NODE")]
         to: String,
     },
-    /// Take a share out of service, as for a revert or a demotion. It keeps its address and its clients.
+    /// Take a share out of service, as for a revert or a demotion. The address and the clients are kept.
     Stop {
         /// Share name.
         name: String,
-        /// Stop it even if machines are connected. Their programs wait until it is started.
+        /// Stop the share even if machines are connected. Programs on those machines wait until the next start.
         #[arg(long)]
         force: bool,
     },
@@ -85,11 +85,11 @@ pub(crate) enum ShareCommand {
         /// Share name.
         name: String,
     },
-    /// Stop a share, and move it to its pool's trash.
+    /// Stop and delete a share. A pool with a trash keeps the share for a while.
     Delete {
         /// Share name.
         name: String,
-        /// Delete it even if machines are connected, or if it has snapshots and its pool has no trash.
+        /// Delete the share even if machines are connected, or if snapshots would be lost because the pool has no trash.
         #[arg(long)]
         force: bool,
     },
@@ -272,8 +272,9 @@ fn describe(share: &ShareInfo) -> String {
         (
             "size",
             Some(format!(
-                "{}{}, in pool {}",
+                "{} {}{}, in pool {}",
                 format_bytes(share.size_bytes),
+                if share.guarantee { "guaranteed" } else { "thin" },
                 used.unwrap_or_default(),
                 share.pool
             )),

@@ -71,6 +71,8 @@ pub struct ShareInfo {
     pub pool: String,
     /// The size of the share's volume.
     pub size_bytes: u64,
+    /// Whether the pool has set that size aside. A thin share cannot be served from a full pool.
+    pub guarantee: bool,
     /// The space that files and the file system itself take; `None` unless the share is served.
     pub used_bytes: Option<u64>,
     /// The floating address. A Kubernetes claim has none.
@@ -134,6 +136,7 @@ impl ShareInfo {
                 .or(shut_down.map(|_| "the cluster is shut down".to_owned())),
             pool: view::pool_name(map, volume.pool),
             size_bytes: volume.size_bytes,
+            guarantee: volume.is_guaranteed(),
             used_bytes: (status.total_bytes > 0).then_some(status.used_bytes),
             address: share.address,
             port: share.port,
