@@ -1,6 +1,7 @@
 """A link with a delay between two network namespaces, made of two TUN devices. It needs no netem in the kernel."""
 
 import collections
+import ctypes
 import fcntl
 import os
 import select
@@ -23,6 +24,12 @@ class Namespace:
         assert self.holder.stdout and self.holder.stdout.readline(), "network namespaces need root"
         self.prefix = ["nsenter", f"--net=/proc/{self.holder.pid}/ns/net"]
         self.ip("link set lo up")
+
+    def enter(self) -> None:
+        """Moves this thread, and the threads and processes that it starts, into the namespace."""
+        with open(f"/proc/{self.holder.pid}/ns/net") as file:
+            if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), 0):
+                raise OSError(ctypes.get_errno(), "cannot enter the network namespace")
 
     def ip(self, arguments: str) -> None:
         subprocess.run([*self.prefix, "ip", *arguments.split()], check=True)
