@@ -16,8 +16,9 @@ use weft_host::format::{self, Finding};
 use weft_host::superblock::BLOCK_BYTES;
 use weft_host::{filesystem, tools};
 
-/// `wsync` makes each change of names and attributes durable before NFS-Ganesha acknowledges it.
-const MOUNT_OPTIONS: &str = "wsync,nosuid,nodev";
+/// `wsync` makes each change of names and attributes durable before NFS-Ganesha acknowledges it. With `discard`, a client that
+/// removes files makes room in a full pool at once.
+const MOUNT_OPTIONS: &str = "wsync,discard,nosuid,nodev";
 
 /// The space for the records of a new server. Guessed: a record is a directory, and XFS wants room for the largest transaction.
 const RESERVE_BYTES: u64 = 8 << 20;
@@ -29,7 +30,7 @@ const SILENCE: Duration = Duration::from_millis(300);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Handover {
-    /// The last epoch of NFS-Ganesha, and at least the time of the last start or orderly end. Clients see from a new epoch that they must repeat their uncommitted writes.
+    /// The last epoch of NFS-Ganesha, and at least the time of the last start. Clients see from a new epoch that they must repeat their uncommitted writes.
     pub(crate) epoch: u64,
     /// The floating address at which the share was last served.
     pub(crate) address: Option<Ipv4Addr>,
@@ -108,6 +109,9 @@ impl Disk {
             fs::set_permissions(&new, fs::Permissions::from_mode(0o777))?;
             fs::rename(new, &self.data)?;
         }
+        if let Err(error) = self.export_rescued_files() {
+            tracing::warn!(%error, "cannot move lost+found into the exported directory");
+        }
         let states = self.root.join("state");
         fs::create_dir_all(&states)?;
         fs::set_permissions(&states, fs::Permissions::from_mode(0o700))?;
@@ -118,6 +122,19 @@ impl Disk {
             }
         }
         fs::create_dir_all(&self.state)
+    }
+
+    /// `xfs_repair` puts files whose directory is lost outside the export. Their directories may have protected them, so only root may enter.
+    fn export_rescued_files(&self) -> std::io::Result<()> {
+        let rescued = self.root.join("lost+found");
+        if !rescued.try_exists()? {
+            return Ok(());
+        }
+        let name = format!("lost+found-{}", weft_client::unix_now());
+        fs::set_permissions(&rescued, fs::Permissions::from_mode(0o700))?;
+        fs::rename(rescued, self.data.join(&name))?;
+        tracing::warn!("a repair has rescued files, which are now in {name} in the share's top directory");
+        Ok(())
     }
 
     /// Sets space aside, unless that is done. A new server has to write the clients' records, even if the clients have filled the share.
@@ -259,6 +276,17 @@ mod tests {
         let copy = disk(root.path(), "b");
         assert!(copy.handover() == Handover::default() && !source.state.exists());
         assert_eq!(copy.data.metadata().unwrap().permissions().mode() & 0o7777, 0o750);
+    }
+
+    #[test]
+    fn files_that_a_repair_has_rescued_are_exported_to_root() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir(root.path().join("lost+found")).unwrap();
+        fs::write(root.path().join("lost+found/131"), "text").unwrap();
+        let mut entries = fs::read_dir(disk(root.path(), "a").data).unwrap();
+        let rescued = entries.next().unwrap().unwrap().path();
+        assert_eq!(fs::read_to_string(rescued.join("131")).unwrap(), "text");
+        assert_eq!(rescued.metadata().unwrap().permissions().mode() & 0o777, 0o700);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! What the network sees of this machine's shares: their floating addresses, and the packet filter before their ports.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::{Duration, Instant};
 
@@ -95,17 +96,29 @@ impl Floating {
         Ok(())
     }
 
-    /// Checks that no other machine has the address. That takes a second.
-    pub(crate) fn check_unused(&self) -> anyhow::Result<()> {
+    /// Checks that no other machine replies for the address within `patience`. If `follows_server`, that server's address may expire first.
+    pub(crate) fn check_unused(&self, patience: Duration, follows_server: bool) -> anyhow::Result<()> {
         let address = self.address.addr().to_string();
-        let asked = tools::output(
-            "arping",
-            &[&"-q", &"-D", &"-c1", &"-w1", &"-I", &self.interface, &address],
-        )?;
-        ensure!(
-            asked.status.code() != Some(1),
-            "another machine has the address {address}; give the share another address"
-        );
+        // arping's own timeout is in whole seconds.
+        let seconds = patience.as_secs_f32().to_string();
+        let question: [&dyn AsRef<OsStr>; 8] = [
+            &seconds,
+            &"arping",
+            &"-q",
+            &"-D",
+            &"-c1",
+            &"-I",
+            &self.interface,
+            &address,
+        ];
+        let started = Instant::now();
+        while tools::output("timeout", &question)?.status.code() == Some(1) {
+            ensure!(
+                follows_server && started.elapsed() < Duration::from_secs(u64::from(ADDRESS_SECONDS) + 1),
+                "another machine has the address {address}; give the share another address"
+            );
+            std::thread::sleep(patience);
+        }
         Ok(())
     }
 

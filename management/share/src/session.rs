@@ -37,14 +37,15 @@ const READ_AFTER: Duration = Duration::from_millis(1500);
 /// How long NFS-Ganesha may take to start, or go without a reply while the volume replies. Guessed.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Health names a server that has not replied for this long.
+/// A server that has not replied for this long no longer counts as serving.
 const SLOW_REPLY: Duration = Duration::from_secs(5);
 const SILENT: &str = "NFS-Ganesha does not reply";
 
 const SHUT_DOWN: &str = "the file system has shut down, and the kernel's log says why";
 
-/// The address of a share that was left for longer may have been given to another machine.
-const VACANT_SECONDS: u64 = 30;
+/// How long another machine with the share's address may take to reply. Guessed, for a local network. The shorter time adds to each failover.
+const NEW_ADDRESS_PATIENCE: Duration = Duration::from_secs(1);
+const KNOWN_ADDRESS_PATIENCE: Duration = Duration::from_millis(250);
 
 /// A session fails if NFS-Ganesha ends this often within [`CRASH_WINDOW`], so that another node can try.
 const CRASHES_MAX: usize = 3;
@@ -195,10 +196,8 @@ impl Session {
         let floating = self.duty.address.map(Floating::new).transpose()?;
         if let Some(floating) = &floating {
             floating.check_not_permanent()?;
-            let was_vacant =
-                handover.agent.is_none() && weft_client::unix_now() > handover.epoch + VACANT_SECONDS;
-            if handover.address != self.duty.address || was_vacant {
-                floating.check_unused()?;
+            if handover.address != self.duty.address {
+                floating.check_unused(NEW_ADDRESS_PATIENCE, false)?;
             }
         }
         handover.address = self.duty.address;
@@ -211,7 +210,6 @@ impl Session {
             self.stop_server();
             let _ = disk.leave(&Handover {
                 agent: None,
-                epoch: handover.epoch.max(weft_client::unix_now()),
                 ..handover
             });
         }
@@ -330,6 +328,10 @@ impl Session {
         // The clock covers a volume that was reverted to an earlier epoch.
         handover.epoch = (handover.epoch + 1).max(weft_client::unix_now());
         disk.leave(handover)?;
+        // The share may have been away for long, and a promoted replica may have taken the address.
+        if let Some(floating) = floating {
+            floating.check_unused(KNOWN_ADDRESS_PATIENCE, true)?;
+        }
         self.confirm_access(disk)?;
         let duty = self.duty()?;
         self.post().is_cut_off = false;
@@ -426,15 +428,25 @@ impl Session {
                 self.note_peers(disk, handover, &mut awaited)?;
                 if ganesha::replies(duty.endpoint, CHECK_INTERVAL / 2) || !self.is_volume_quick(disk)? {
                     replied_at = Instant::now();
-                    self.post().report.problem.take_if(|problem| problem == SILENT);
+                    self.report_silence(false);
                 } else if replied_at.elapsed() > REPLY_TIMEOUT {
                     return Ok(SILENT.to_owned());
                 } else if replied_at.elapsed() > SLOW_REPLY {
-                    self.post().report.problem = Some(SILENT.to_owned());
+                    self.report_silence(true);
                 }
                 check_due = Instant::now() + CHECK_INTERVAL;
             }
             std::thread::sleep(2 * POLL);
+        }
+    }
+
+    fn report_silence(&self, is_silent: bool) {
+        let mut post = self.post();
+        post.report.is_serving = !is_silent && !post.is_cut_off && post.ending_since.is_none();
+        if is_silent {
+            post.report.problem = Some(SILENT.to_owned());
+        } else {
+            post.report.problem.take_if(|problem| problem == SILENT);
         }
     }
 
