@@ -7,7 +7,7 @@ import socket
 import time
 
 import pytest
-from conftest import listens, wait_until
+from conftest import listens, run, wait_until
 from csi_sidecars import decode
 from share_claims import Controller, Node
 from share_site import NETWORK, Site
@@ -253,9 +253,51 @@ def test_the_only_server_of_a_share_may_not_stop(site, share):
         other.stop(other.service)
     wait_until(lambda: "share_without_standby" in site.findings())
     assert "would have no server" in site.command("node", "ok-to-stop", server.name, check=False).stdout
+    assert "serves share" in site.command("node", "remove", server.name, check=False).stderr
     for other in others:
         other.start_service()
     wait_until(lambda: site.command("node", "ok-to-stop", server.name, check=False).returncode == 0)
+
+
+def test_a_share_that_returns_leaves_its_address_to_another_machine(site, clients, share):
+    """That machine may be a promoted replica, whose clients must not get the old contents."""
+    assert "in use by" in site.command("share", "stop", share, check=False).stderr
+    for server in site.servers.values():
+        server.cut_power()
+    run("ip", "address", "add", f"{ADDRESS}/24", "dev", "br0")
+    for server in site.servers.values():
+        server.boot()
+    wait_until(lambda: "another machine has" in site.command("share", "show", share, check=False).stdout)
+    assert not any(ADDRESS in server.shell("ip address") for server in site.servers.values())
+    run("ip", "address", "delete", f"{ADDRESS}/24", "dev", "br0")
+    clients[0].shell("touch /mnt/back")
+
+
+def test_a_hung_server_is_replaced(site, clients, share):
+    server = site.server_of(share)
+    server.shell("kill -STOP $(cat /run/weft-share/*/*/ganesha.pid)")
+    wait_until(lambda: "does not reply" in str(site.findings().get("share_unavailable")), pause=0.5)
+    succeeded_by(site, share, server)
+    clients[0].shell("touch /mnt/back")
+
+
+def test_a_thin_share_stays_in_a_full_pool_until_a_client_makes_room(site, clients):
+    site.settle()
+    site.weft("pool", "create", "small")
+    site.weft("pool", "set", "small", "--quota=100MiB")
+    options = ["--size=1GiB", "--pool=small", "--guarantee=false", f"--address={ADDRESS}", f"--allow={NETWORK}.96/28"]
+    site.weft("share", "create", "thin", *options)
+    server = site.server_of("thin")
+    clients[0].shell(f"mount_share {ADDRESS} /mnt")
+    server.shell("cd /run/weft-share/*/*/mount/data && ! dd if=/dev/urandom of=large bs=1M count=900 oflag=direct")
+    wait_until(lambda: "pool is full" in site.command("node", "ok-to-stop", server.name, check=False).stdout)
+    arguments = ["share", "move", "thin", "--to", standby_of(site, "thin").name]
+    assert "pool is full" in site.command(*arguments, check=False).stderr
+    clients[0].shell("rm /mnt/large")
+    wait_until(lambda: site.command(*arguments, check=False).returncode == 0, pause=1)
+    clients[0].shell("touch /mnt/again && umount /mnt")
+    site.weft("share", "delete", "thin")
+    wait_until(lambda: site.command("pool", "delete", "small", check=False).returncode == 0, pause=1)
 
 
 def test_health_says_why_a_share_is_not_served(site):
@@ -283,6 +325,7 @@ def test_a_claim_follows_its_share_and_is_cloned_and_expanded(site, clients):
     assert first.shell(f"cat {pod}/names").split() == ["client1", "client2"]
     server, port = site.server_of(claim), site.weft("share", "show", claim)["port"]
     assert site.weft("share", "show", claim)["guarantee"]
+    assert "claim" in site.command("share", "deny", claim, first.address, check=False).stderr
     first.shell(f"! as_user 'nc -w 2 {server.address} {port} < /dev/null'")
 
     nodes[0].restart()

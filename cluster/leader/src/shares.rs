@@ -133,7 +133,8 @@ impl Shares {
             .map
             .share_obstacle(share, server, Some(&service.offer))
             .is_some();
-        if !cannot_stay && !round.map.is_leaving_shares(server) {
+        let should_leave = round.map.is_leaving_shares(server) && !round.map.is_too_full_to_mount(volume);
+        if !cannot_stay && !should_leave {
             return None;
         }
         let is_better = |node| node != server && (cannot_stay || !round.map.is_leaving_shares(node));

@@ -131,6 +131,12 @@ impl ClusterMap {
     #[must_use]
     pub fn how_to_secure(&self, host: &Nqn) -> Message {
         let plain = host.plain().to_string();
+        if let Some(share) = self.volumes_of(host).find(|volume| volume.share().is_some()) {
+            return message!(
+                "run `weft share move {} --to NODE`, since each new server gets a new proof",
+                share.name
+            );
+        }
         if let Some(node) = plain.strip_prefix(CSI_PREFIX) {
             return message!(
                 "drain the Kubernetes node {node}, whose volumes get a new proof when they are attached again"

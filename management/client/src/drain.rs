@@ -14,7 +14,7 @@ use weft_state::{ClusterMap, Command};
 
 use crate::drive::drive_named;
 use crate::node::node_named;
-use crate::{Client, Error, Marked, Result, quorum, rebuild, view};
+use crate::{Client, Error, Marked, Result, quorum, rebuild, share, view};
 
 /// A drive, or a node with all its drives, by name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -253,6 +253,11 @@ impl DrainProgress {
             volumes.extend(owned.map(|volume| volume.name.clone()));
             let vote = quorum::check_removal(map, status, node.id).err();
             obstacle = vote.map(|error| format!("waiting for its vote to pass on: {}", error.message()));
+            if let Some(share) = share::served_by(map, node) {
+                obstacle = Some(format!(
+                    "waiting for another node to take share {share}, which needs a standby and room in its pool"
+                ));
+            }
         }
         let is_empty = remaining_mib == 0 && volumes.is_empty();
         Self {

@@ -266,11 +266,15 @@ impl<'a> Outage<'a> {
                 .get(&volume.id)
                 .is_some_and(|status| status.is_serving)
                 && share.server.is_some_and(|server| stopped.contains(&server))
-                && !health.shares.offers.iter().any(can_take)
+                && (self.map.is_too_full_to_mount(volume) || !health.shares.offers.iter().any(can_take))
         };
         let stranded = self.map.shares().filter(is_stranded);
         stranded
-            .map(|(volume, _)| format!("share {} would have no server", volume.name))
+            .map(|(volume, _)| {
+                let is_full = self.map.is_too_full_to_mount(volume);
+                let reason = if is_full { ", because its pool is full" } else { "" };
+                format!("share {} would have no server{reason}", volume.name)
+            })
             .collect()
     }
 

@@ -2,6 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use weft_message::message;
 use weft_metadata::VolumeCounts;
 use weft_state::map::Node;
 use weft_state::rule::PlacementCommand;
@@ -116,10 +117,18 @@ impl Client {
     /// Removes a node and its drives from the cluster.
     ///
     /// # Errors
-    /// `Refused` if the node owns a volume, one of its drives holds data, the Raft group needs its vote, or no other node has a key that a volume needs.
+    /// `Refused` if the node owns a volume or serves a share, one of its drives holds data, the Raft group needs its vote, or no other node has a key that a volume needs.
     pub async fn remove_node(&self, name: &str) -> Result<Removed> {
         let map = self.map().await?;
-        let node = node_named(&map, name)?.id;
+        let node = node_named(&map, name)?;
+        if let Some(share) = crate::share::served_by(&map, node) {
+            return Err(
+                Error::refused(format!("node {name} serves share {share}")).with_hint(message!(
+                    "run `weft share move {share} --to NODE`, or `weft share stop {share}`"
+                )),
+            );
+        }
+        let node = node.id;
         quorum::check_removal(&map, &self.voter_status().await?, node)?;
         self.check_not_last_key_holder(&map, node).await?;
         self.propose(Command::RemoveNode { node }).await?;

@@ -11,7 +11,7 @@ use weft_message::{Reason, message};
 use weft_proto::id::VolumeId;
 use weft_proto::nqn::Nqn;
 use weft_state::hosts::Network;
-use weft_state::map::Volume;
+use weft_state::map::{Node, NodeState, Volume};
 use weft_state::model::Operation;
 use weft_state::scope::Listing;
 use weft_state::services::ServiceCommand;
@@ -29,6 +29,9 @@ pub use info::{ShareClientInfo, ShareInfo, ShareState};
 
 /// The least time for which a call waits for a server. It outlasts the leader's wait for a release.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// How old the list of connected machines can be: the service looks once a second, and its agent reports once a second.
+const CONNECTIONS_LAG: Duration = Duration::from_millis(2500);
 
 /// Machines that may mount a share.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -81,6 +84,13 @@ fn share_named<'a>(map: &'a ClusterMap, name: &str) -> Result<(&'a Volume, &'a S
         .known_share()
         .map_err(|error| refusal::to_error(&error, map))?;
     Ok((volume, share))
+}
+
+/// Returns the name of a share whose clients depend on `node`.
+pub(crate) fn served_by<'a>(map: &'a ClusterMap, node: &Node) -> Option<&'a str> {
+    let mut shares = map.shares().filter(|_| node.state == NodeState::Up);
+    let (volume, _) = shares.find(|(_, share)| share.server == Some(node.id))?;
+    Some(&volume.name)
 }
 
 impl Client {
@@ -162,6 +172,20 @@ impl Client {
 
     /// Gives a share that is not served its floating address.
     pub async fn set_share_address(&self, name: &str, address: Ipv4Addr) -> Result<ShareInfo> {
+        let map = self.map_with(name).await?;
+        let (volume, share) = share_named(&map, name)?;
+        // A restored backup has its claim's labels too, so the way out is to remove the label.
+        if let Some(claim) = volume.services.labels.get("claim")
+            && share.address.is_none()
+            && share.port.is_none()
+        {
+            return Err(Error::refused(format!(
+                "share {name} has the label of the Kubernetes claim {claim}, whose nodes could not use an address"
+            ))
+            .with_hint(message!(
+                "if no claim needs the share, run `weft volume set {name} --unlabel claim` first"
+            )));
+        }
         self.change_share(name, ShareChange::SetAddress(address), "has the address")
             .await
     }
@@ -179,6 +203,12 @@ impl Client {
     pub async fn deny_share_clients(&self, name: &str, networks: &[Network]) -> Result<ShareInfo> {
         let map = self.map_with(name).await?;
         let (_, share) = share_named(&map, name)?;
+        if share.port.is_some() {
+            return Err(Error::refused(format!(
+                "share {name} is a Kubernetes claim, which allows the nodes of its pods"
+            ))
+            .with_hint("stop the claim's pods on that node"));
+        }
         let denied = BTreeSet::from_iter(networks.iter().copied());
         for network in denied
             .iter()
@@ -228,11 +258,21 @@ impl Client {
     /// `Refused` if machines are connected to a share that is to stop, unless `force` is set.
     pub async fn set_share_stopped(&self, name: &str, is_stopped: bool, force: bool) -> Result<ShareInfo> {
         if is_stopped && !force {
-            check_unused(&self.share(name).await?, "stop")?;
+            self.check_share_unused(name, "stop").await?;
         }
         let done = if is_stopped { "is stopped" } else { "is started" };
         self.change_share(name, ShareChange::SetStopped(is_stopped), done)
             .await
+    }
+
+    /// Judges by a report from after this call began, so a mount or an unmount just before the call counts.
+    async fn check_share_unused(&self, name: &str, verb: &str) -> Result<()> {
+        let mut share = self.share(name).await?;
+        if share.state == ShareState::Serving && share.address.is_some() {
+            tokio::time::sleep(CONNECTIONS_LAG).await;
+            share = self.share(name).await?;
+        }
+        check_unused(&share, verb)
     }
 
     /// Grows a share, and waits until its file system has grown.
@@ -259,6 +299,12 @@ impl Client {
                 Error::refused(format!("node {to} cannot serve share {name}: {obstacle}"))
                     .with_hint(message!("choose a standby that `weft share show {name}` names")),
             );
+        }
+        if share.server.is_some_and(|server| server != node) && map.is_too_full_to_mount(volume) {
+            return Err(Error::refused(format!(
+                "share {name} is thin and its pool is full, so no other node could mount it"
+            ))
+            .with_hint("delete files or other data, add drives, or raise the pool's quota"));
         }
         let generation = share.generation;
         let moved = self
@@ -293,7 +339,7 @@ impl Client {
             return Ok(());
         };
         if !force {
-            check_unused(&self.share(&volume.name).await?, "delete")?;
+            self.check_share_unused(&volume.name, "delete").await?;
         }
         let change = match share.address {
             Some(_) => ShareChange::SetStopped(true),

@@ -248,6 +248,7 @@ fn describe(share: &ShareInfo) -> String {
         (ShareState::Idle, _) if share.address.is_some() => {
             format!("idle until `weft share allow {name} NETWORK`")
         }
+        (ShareState::Idle, _) if share.port.is_some() => "idle until a pod uses it".to_owned(),
         (ShareState::Idle, _) => {
             format!("idle until a pod uses it, or `weft share set {name} --address ADDRESS`")
         }

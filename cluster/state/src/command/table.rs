@@ -1,5 +1,5 @@
 //! What must be known of each command before it is applied. No row has a default, so a new command does not compile
-//! until it has one. The level that a command needs depends on its fields, and is in `level/commands.rs`.
+//! until it has one. The level that a command needs depends on its fields, and is in `command/level.rs`.
 
 use super::Command;
 use super::drives::{DriveCommand as Drive, HealCommand as Heal, ScanSetCommand as ScanSet};

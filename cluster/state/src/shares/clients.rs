@@ -71,6 +71,11 @@ impl ClusterMap {
         for (network, client) in clients {
             check_client(network).map_err(conflict)?;
             match (share.address, &client.node) {
+                (None, None) if share.port.is_some() => {
+                    return Err(conflict(format!(
+                        "share {name} is a Kubernetes claim, which allows the nodes of its pods; start a pod with the claim"
+                    )));
+                }
                 (None, None) => {
                     return Err(conflict(message!(
                         "share {name} has no address; run `weft share set {name} --address ADDRESS` first"

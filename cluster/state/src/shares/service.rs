@@ -1,10 +1,11 @@
 //! Which nodes can serve a share, and whether its server has the present clients.
 
 use weft_proto::id::NodeId;
+use weft_proto::space::Admission;
 
 use super::{Share, ShareOffer};
 use crate::ClusterMap;
-use crate::map::NodeState;
+use crate::map::{NodeState, Volume};
 
 impl Share {
     /// Returns a number that changes with the clients and their rights. It is the same in every release.
@@ -44,6 +45,14 @@ impl ClusterMap {
             .iter()
             .any(|network| network.contains(address.into()));
         (!is_near).then(|| format!("no interface is in the network of {address}"))
+    }
+
+    /// Whether the share `volume` has no room for the writes of a mount. Its present server can still serve reads and deletions.
+    #[must_use]
+    pub fn is_too_full_to_mount(&self, volume: &Volume) -> bool {
+        let pool = self.pools.get(&volume.pool);
+        let pressure = pool.and_then(|pool| self.pressure_on(volume, pool));
+        pressure.is_some_and(|pressure| pressure.admission == Admission::Full)
     }
 
     /// Whether `node` is expected to stop or to leave, so that its shares should move first.

@@ -119,8 +119,9 @@ impl ShareInfo {
             .offers
             .iter()
             .filter(|(node, _)| volume.needs_server() && share.server != Some(**node));
-        let standbys =
-            offers.filter(|(node, offer)| map.share_obstacle(share, **node, Some(offer)).is_none());
+        let standbys = offers.filter(|(node, offer)| {
+            !map.is_leaving_shares(**node) && map.share_obstacle(share, **node, Some(offer)).is_none()
+        });
         let clients = share.clients.iter().map(|(network, client)| ShareClientInfo {
             network: network.to_string(),
             read_only: client.is_read_only,
