@@ -8,6 +8,7 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
@@ -192,12 +193,25 @@ impl Claims {
     /// Unmounts a share, and removes its rules. The calls to a share that no longer allows this node are failed, since they would wait for
     /// ever. That affects every mount of the share, so it must not happen while a pod has one.
     pub fn unstage(&self, id: &str, path: &Path) -> anyhow::Result<()> {
-        let is_denied = lock(&self.routes).unlisted.iter().any(|other| other == id);
-        if is_denied && mounts::is_mount_point(path)? {
-            rustix::mount::unmount(path, UnmountFlags::FORCE)
-                .with_context(|| format!("cannot unmount {}", path.display()))?;
+        let is_denied = || lock(&self.routes).unlisted.iter().any(|other| other == id);
+        let needs_force = is_denied() && mounts::is_mount_point(path)?;
+        let mount = path.to_owned();
+        let (sender, receiver) = mpsc::channel();
+        std::thread::spawn(move || {
+            if needs_force {
+                // The second call reports a failure.
+                let _ = rustix::mount::unmount(&mount, UnmountFlags::FORCE);
+            }
+            sender.send(mounts::unmount(&mount))
+        });
+        // After the mount has gone, the kernel waits for minutes to end its session with a server that does not reply.
+        loop {
+            match receiver.recv_timeout(POLL_INTERVAL) {
+                Err(RecvTimeoutError::Timeout) if !is_denied() || mounts::is_mount_point(path)? => {}
+                Err(RecvTimeoutError::Timeout) => break,
+                unmounted => break unmounted??,
+            }
         }
-        mounts::unmount(path)?;
         self.change(|routes| _ = routes.claims.remove(id))
     }
 
