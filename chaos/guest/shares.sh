@@ -17,7 +17,8 @@ join() {
   ln -s /proc/mounts /etc/mtab
   mkdir -p /sbin /run && ln -s "$NFS/bin/mount.nfs" /sbin/mount.nfs4
   printf 'tcp 6 TCP\nudp 17 UDP\n' > /etc/protocols
-  printf '%s tpi_cots_ord v inet %s - -\n' tcp tcp > /etc/netconfig
+  printf '%s %s v %s %s - -\n' udp tpi_clts inet udp tcp tpi_cots_ord inet tcp > /etc/netconfig
+  printf '%s %s v %s %s - -\n' udp6 tpi_clts inet6 udp tcp6 tpi_cots_ord inet6 tcp >> /etc/netconfig
   chmod 755 / && chmod 1777 /tmp && chmod 666 /dev/null /dev/urandom /dev/zero
   dmesg -n 1
   mkfifo /tmp/silence && exec 8<> /tmp/silence

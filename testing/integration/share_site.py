@@ -47,6 +47,8 @@ class Server:
         self.boots += 1
         self.link = f"{self.name}-{self.boots}"
         run("ip", "link", "add", self.link, "up", "master", "br0", "type", "veth", "peer", "eth0", "netns", self.first)
+        # Only the second server has an IPv6 address, which changes how NFS-Ganesha reads its own address.
+        self.shell(f"echo {int(self.name != 'n2')} > /proc/sys/net/ipv6/conf/all/disable_ipv6")
         self.shell(f"ip link set lo up && ip link set eth0 up && ip address add {self.address}/24 dev eth0")
         self.start_agent()
         self.start_service()
@@ -171,6 +173,9 @@ class Site:
         def is_whole():
             done = self.command("--json", "status", check=False)
             now = json.loads(done.stdout or "{}")
+            # The tests' power failures would otherwise count against a server for five minutes.
+            for name in self.findings().get("node_flapping", {}).get("subjects", []) if now else []:
+                self.command("node", "maintenance", "stop", name, check=False)
             return now.get("status") == "ok" and len(now["voters"]) == 3
 
         wait_until(is_whole, seconds=300, pause=1)

@@ -169,9 +169,10 @@ def test_the_last_change_survives_a_power_failure(site, clients, share, change, 
 
 def test_only_allowed_machines_get_in(site, clients, share):
     first, second = clients
-    server = site.server_of(share)
-    listeners = [line.split()[4] for line in server.shell("ss -Hlntup").splitlines() if '"weft"' not in line]
-    assert listeners in ([f"{ADDRESS}:2049"], [f"[::ffff:{ADDRESS}]:2049"])
+    for server in site.servers.values():
+        site.weft("share", "move", share, "--to", server.name)
+        listeners = [line.split()[4] for line in server.shell("ss -Hlntup").splitlines() if '"weft"' not in line]
+        assert listeners == [f"[::ffff:{ADDRESS}]:2049"]
     assert "permi" in first.shell(f"umount /mnt && sleep 2 && ! mount_share {ADDRESS} /mnt ,noresvport").lower()
     first.shell(f"mount_share {ADDRESS} /mnt")
     with pytest.raises(TimeoutError):
@@ -283,7 +284,7 @@ def test_a_hung_server_is_replaced(site, clients, share):
 
 def test_a_thin_share_stays_in_a_full_pool_until_a_client_makes_room(site, clients):
     site.settle()
-    site.weft("pool", "create", "small")
+    site.weft("pool", "create", "small", "--ec=2+1")
     site.weft("pool", "set", "small", "--quota=100MiB")
     options = ["--size=1GiB", "--pool=small", "--guarantee=false", f"--address={ADDRESS}", f"--allow={NETWORK}.96/28"]
     site.weft("share", "create", "thin", *options)

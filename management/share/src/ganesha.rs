@@ -5,14 +5,17 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddrV4, TcpStream};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, ChildStderr, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 use rustix::process::{Pid, Signal};
+use seccompiler::{
+    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,
+};
 use weft_proto::nqn::escape;
 use weft_state::hosts::Network;
 use weft_state::shares::ShareClient;
@@ -120,13 +123,69 @@ pub(crate) fn check_path(path: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A running server. It is killed when the thread that has started it ends.
+/// A running server. It is killed when the service ends.
 pub(crate) struct Ganesha {
     child: Child,
     config: PathBuf,
     plugins: Option<PathBuf>,
-    last_line: Arc<Mutex<String>>,
-    is_reloading: Arc<AtomicBool>,
+    log: Arc<Log>,
+}
+
+/// What the server's log has said.
+#[derive(Default)]
+struct Log {
+    last_line: Mutex<String>,
+    is_reloading: AtomicBool,
+}
+
+impl Log {
+    /// Copies the lines that matter into the service's log, until the server ends.
+    fn follow(&self, lines: ChildStderr, share: &str) {
+        for line in BufReader::new(lines).split(b'\n').map_while(Result::ok) {
+            let line = escape(String::from_utf8_lossy(&line).trim());
+            if line.contains(RELOADED) {
+                self.is_reloading.store(false, Ordering::Relaxed);
+            } else if !is_routine(&line) {
+                tracing::info!(share, "NFS-Ganesha: {line}");
+                // A backtrace follows the reason for an exit.
+                if !line.contains(":gsh_libunwind") {
+                    *lock(&self.last_line) = line;
+                }
+            }
+        }
+    }
+}
+
+/// Keeps this thread and its children from listing the machine's addresses, if the kernel has IPv6.
+///
+/// NFS-Ganesha 15.13 then uses an IPv6 socket, but parses `Bind_Addr` as IPv4 unless the machine has an IPv6 address, and so listens at
+/// all addresses. Without netlink, glibc assumes that there is such an address.
+fn hide_addresses() -> anyhow::Result<()> {
+    if net::socket_with(
+        AddressFamily::INET6,
+        SocketType::STREAM,
+        SocketFlags::CLOEXEC,
+        None,
+    )
+    .is_err()
+    {
+        return Ok(());
+    }
+    let netlink = AddressFamily::NETLINK.as_raw().into();
+    let is_netlink = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, netlink)?;
+    let filter = SeccompFilter::new(
+        [(libc::SYS_socket, vec![SeccompRule::new(vec![is_netlink])?])].into(),
+        SeccompAction::Allow,
+        SeccompAction::Errno(libc::EAFNOSUPPORT.unsigned_abs()),
+        std::env::consts::ARCH.try_into()?,
+    )?;
+    seccompiler::apply_filter(&BpfProgram::try_from(filter)?).context("cannot install a seccomp filter")
+}
+
+impl Drop for Ganesha {
+    fn drop(&mut self) {
+        self.kill();
+    }
 }
 
 impl Ganesha {
@@ -179,47 +238,41 @@ impl Ganesha {
             .env_remove("NOTIFY_SOCKET")
             .current_dir("/")
             .process_group(0);
-        let spawned = command
+        command
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(Stdio::piped())
-            .spawn();
-        let mut child = spawned.context("cannot run setpriv")?;
-        let last_line = Arc::<Mutex<String>>::default();
-        let log = BufReader::new(child.stderr.take().context("NFS-Ganesha has no log")?);
-        let is_reloading = Arc::<AtomicBool>::default();
-        let last = Arc::clone(&last_line);
-        let reloading = Arc::clone(&is_reloading);
+            .stderr(Stdio::piped());
+        let log = Arc::<Log>::default();
+        let written = Arc::clone(&log);
         let name = name.to_owned();
+        let (sender, receiver) = mpsc::channel();
+        // A thread keeps its filter for good, and the server ends with the thread that has started it.
         std::thread::spawn(move || {
-            for line in log.split(b'\n').map_while(Result::ok) {
-                let line = escape(String::from_utf8_lossy(&line).trim());
-                if line.contains(RELOADED) {
-                    reloading.store(false, Ordering::Relaxed);
-                } else if !is_routine(&line) {
-                    tracing::info!(share = name, "NFS-Ganesha: {line}");
-                    *lock(&last) = line;
-                }
+            let mut spawned = hide_addresses().and_then(|()| command.spawn().context("cannot run setpriv"));
+            let lines = spawned.as_mut().ok().and_then(|child| child.stderr.take());
+            let _ = sender.send(spawned);
+            if let Some(lines) = lines {
+                written.follow(lines, &name);
             }
         });
+        let child = receiver.recv()??;
         Ok(Self {
             child,
             config,
             plugins,
-            last_line,
-            is_reloading,
+            log,
         })
     }
 
     /// Whether the server has yet to finish the last [`Self::reload`].
     pub(crate) fn is_reloading(&self) -> bool {
-        self.is_reloading.load(Ordering::Relaxed)
+        self.log.is_reloading.load(Ordering::Relaxed)
     }
 
     /// Asks the server to use the clients of `settings`. Signals are not queued, so the last reload must have finished.
     pub(crate) fn reload(&self, settings: &Settings<'_>) -> anyhow::Result<()> {
         write_config(&self.config, settings, self.plugins.as_deref())?;
-        self.is_reloading.store(true, Ordering::Relaxed);
+        self.log.is_reloading.store(true, Ordering::Relaxed);
         Ok(rustix::process::kill_process(
             Pid::from_child(&self.child),
             Signal::HUP,
@@ -236,7 +289,7 @@ impl Ganesha {
         let status = self.child.try_wait().ok()??;
         Some(format!(
             "NFS-Ganesha has ended ({status}): {}",
-            lock(&self.last_line)
+            lock(&self.log.last_line)
         ))
     }
 }
