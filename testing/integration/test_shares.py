@@ -294,7 +294,7 @@ def test_a_thin_share_stays_in_a_full_pool_until_a_client_makes_room(site, clien
     wait_until(lambda: "pool is full" in site.command("node", "ok-to-stop", server.name, check=False).stdout)
     arguments = ["share", "move", "thin", "--to", standby_of(site, "thin").name]
     assert "pool is full" in site.command(*arguments, check=False).stderr
-    clients[0].shell("rm /mnt/large")
+    clients[0].shell("rm -f /mnt/large")
     wait_until(lambda: site.command(*arguments, check=False).returncode == 0, pause=1)
     clients[0].shell("touch /mnt/again && umount /mnt")
     site.weft("share", "delete", "thin")
