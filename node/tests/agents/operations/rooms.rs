@@ -48,6 +48,16 @@ fn kill(agents: &mut Agents, nodes: Range<usize>) {
     nodes.for_each(|node| agents.kill(node).unwrap());
 }
 
+/// Waits for advice that no code stands for, in whatever case `WEFT_REWORD` prints it.
+fn eventually_says(agents: &Agents, line: &str, code: i32, phrase: &str) {
+    let says = |agents: &Agents| {
+        let (found, printed) = run(agents, line);
+        found == Some(code) && printed.to_lowercase().contains(phrase)
+    };
+    agents.wait_until(phrase, says).unwrap();
+    expect(agents, line, code, phrase);
+}
+
 fn start(agents: &mut Agents, nodes: Range<usize>) {
     nodes.for_each(|node| agents.start(node).unwrap());
 }
@@ -108,7 +118,7 @@ fn the_manual_leads_through_the_set_up_the_loss_of_a_room_and_its_return() {
     expect(&agents, "snapshot create db s", 0, "");
     kill(&mut agents, west);
     start(&mut agents, east);
-    eventually(&agents, "health", 2, "volumes need its data");
+    eventually_says(&agents, "health", 2, "volumes need its data");
     assert_eq!(recover(&agents, &["--dry-run"]).0, 4, "the other room may return");
     expect(&agents, &next(), 0, "n3");
     expect(&agents, &next(), 0, "n4");
@@ -151,7 +161,7 @@ fn a_stale_clone_gets_back_the_base_that_was_deleted_during_the_outage() {
     expect(&agents, "volume delete base --force", 0, "");
     kill(&mut agents, 1..2);
     start(&mut agents, 0..1);
-    eventually(&agents, "health", 2, "volumes need its data");
+    eventually_says(&agents, "health", 2, "volumes need its data");
     expect(&agents, "node out n2", 0, "");
     let knows_deletion = |agents: &Agents| {
         let plan = recover(agents, &["--accept-loss", "--dry-run"]).1;
@@ -235,7 +245,7 @@ fn a_server_that_joins_without_its_room_gets_no_data() {
     agents.set_drives(1);
     let new = agents.add().unwrap();
     let join = format!("join --agent {}", agents.list[new].config.control_listen);
-    eventually(
+    eventually_says(
         &agents,
         &join,
         4,
